@@ -17,11 +17,13 @@ import pytest
 from bench.host import free_ports
 from bench.node_process import NodeProcess
 from chronosdb.client import Event, sync
+from chronosdb.wire.statuses import STATUSES
 from tests.process.browser import CHROMIUM, FLAGS, act, see
 from tests.process.harness import now_ms
 from tests.support.secured import ADMIN_TOKEN
 from tests.support.soak import soak
 from tests.support.waiting import blocking_until as until
+from tests.tidy.repository import read
 
 HOUR_MS = 3_600_000
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>\"'&amp;%2F?#"
@@ -69,7 +71,7 @@ def site(request, tmp_path_factory):
 
         first, *_ = starters.map(start, options)
         with sync.connect(first.address, token=ADMIN_TOKEN) as db:
-            yield SimpleNamespace(url=f"http://{http}/", db=db)
+            yield SimpleNamespace(url=f"http://{http}/", db=db, address=first.address)
 
 
 @pytest.fixture
@@ -409,6 +411,7 @@ def test_no_view_is_wider_than_the_window(page, site, width):
     for view, text in {
         "timeline": "1 pending event",
         "jobs": "fired from",
+        "failures": "By error",
         "events": "Cancel all",
         "groups": "Highest lag first",
         "dead-letters": "Newest first",
@@ -753,3 +756,82 @@ def test_a_button_in_a_row_spares_the_ids_other_events(page, site):
     publish(after="2h")
     act(page, "Cancel selected", "Cancel 1 event?", "Cancelled 0 events. Skipped 1.")
     assert site.db.get("reindex", "doc").state == "pending"
+
+
+@pytest.mark.long
+def test_an_early_ack_runs_with_its_progress_and_then_has_its_result(page, site):
+    site.db.create_topic("early")
+    site.db.publish("early", "", message_id="a")
+    with site.db.consume("early", group="g", mode="shared") as events:
+        event = events.receive(30)
+        event.start(ack=True)
+        event.progress([MARKUP])
+        log_in(page, "group?topic=early&name=g")
+        see(page, MARKUP.partition('"')[0])
+        page.get_by_role("link", name="a", exact=True).click()
+        see(page, "Attempt 1 is running")
+        event.report("succeeded", result={"page": MARKUP, "id": 2**63 + 1})
+        see(page, str(2**63 + 1))
+    assert page.locator("main .badge").all_inner_texts() == ["succeeded"] * 2
+    assert page.locator("main img, body script").count() == 0
+
+
+@pytest.mark.soak
+def test_the_page_of_a_lost_job_says_so(page, site):
+    site.db.create_topic("gone")
+    site.db.publish("gone", "", message_id="a")
+    with (
+        sync.connect(site.address, token=ADMIN_TOKEN) as db,
+        db.consume("gone", group="g", mode="shared") as events,
+    ):
+        events.receive(30).start(ack=True)
+    log_in(page, "event?topic=gone&id=a")
+    see(page, "Its worker has gone without reporting an end.")
+    assert page.locator("main .badge").all_inner_texts() == ["lost"] * 2
+
+
+@pytest.mark.long
+def test_run_the_failures_of_one_error_again_and_only_once(page, site):
+    db = site.db
+    db.create_topic("flaky")
+    reasons = ["Busy: dead", *["Busy: reported"] * 21, "Broken: for good"]
+    for number, reason in enumerate(reasons):
+        db.publish("flaky", reason, message_id=str(number))
+    with db.consume("flaky", group="g", mode="shared") as events:
+        events.receive(30).dead_letter(reasons[0])
+        for reason in reasons[1:]:
+            events.receive(30).report("failed", reason)
+        for name in ("0", "22"):
+            db.wait("flaky", name, timeout=30)
+        log_in(page, "failures?topic=flaky")
+        act(page, "Run again", "Rerun 22 jobs?", "Reran 22 jobs.")
+        again = [events.receive(30) for _ in range(22)]
+        assert sorted(event.payload.decode() for event in again) == reasons[:22]
+        assert "0" in [event.message_id for event in again]
+        act(page, "Run again", "Rerun 22 jobs?", "Reran 0 jobs. Skipped 22.")
+
+
+@pytest.mark.long
+def test_a_part_of_a_name_leads_to_the_whole_one(page, site):
+    site.db.create_topic("dotted")
+    site.db.publish("dotted", "", meta={"task": "shop.tasks.charge"})
+    log_in(page, "events?topic=dotted&state=fired&task=Charge")
+    page.get_by_role("link", name="shop.tasks.charge").click()
+    see(page, "1 event")
+
+
+@pytest.mark.long
+def test_a_queues_priorities_share_a_card_without_its_internal_topics(page, site):
+    for topic in ("queue", "queue__p6", "queue__bindings"):
+        site.db.create_topic(topic)
+        site.db.create_group(topic, "g")
+        site.db.publish(topic, "", meta={"task": "banded"})
+    log_in(page, "jobs")
+    see(page, "banded")
+    [card] = page.locator(".card", has_text="banded").all()
+    assert card.locator("td[data-title=Priority]").all_inner_texts() == ["0", "6"]
+
+
+def test_the_dashboard_has_the_table_of_statuses():
+    source = read("node/chronosdb/node/frontends/http/dashboard/static/statuses.js")
+    assert re.findall(r"^  (\w+): \[", source, re.MULTILINE) == list(STATUSES)

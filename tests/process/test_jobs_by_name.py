@@ -154,7 +154,9 @@ def test_from_the_first_page_to_a_failure_and_a_cancel_of_its_name(page, site):
     failing.locator(".badge.bad").click()
     see(page, "2, {'city': 'Zürich'}")
     assert page.locator("tbody .badge").all_inner_texts() == ["failed"] * 3
-    page.locator("tbody a").first.click()
+    see(page, "KeyError at shop.py")
+    page.locator(".selectable tbody a").first.click()
+    see(page, "store_tracebacks")
     see(page, "Its job failed")
     see(page, "KeyError")
     see(page, "Duration")
@@ -173,3 +175,21 @@ def test_a_django_task_shows_its_arguments_as_text_and_no_stale_status(page):
     see(page, f'"{MARKUP}"')
     assert "READY" not in page.locator("main").inner_text()
     assert page.locator("main img").count() == 0
+
+
+def test_a_failed_celery_task_runs_again_and_links_its_runs(page):
+    page.goto("#/failures?topic=celery")
+    page.locator(".selectable tbody a").first.click()
+    act(page, "Run again", "Rerun 1 job?", "Reran 1 job.")
+    click(page, "Open its rerun")
+    see(page, "again-0-")
+    see(page, "Its job failed")
+    click(page, "All runs")
+    see(page, "2 events")
+
+
+def test_a_django_worker_runs_the_copy_of_a_task(page, site):
+    [event] = site.db.replay("django.default", by="fired")
+    place = {"message_id": event.message_id, "partition": event.partition, "offset": event.offset}
+    copy = page.request.post("api/v1/topics/django.default/rerun", data=place).json()
+    assert site.db.wait("django.default", copy["message_id"], timeout=30).status == "succeeded"

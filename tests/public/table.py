@@ -32,6 +32,7 @@ from tests.costs.operations.calls import (
     publish_many_again,
     pull,
     receive,
+    run_again,
     through_publisher,
     transact,
     with_key,
@@ -557,6 +558,13 @@ OPERATIONS = [
             "http.report": p(with_receipts, "report", status="failed"),
             "http.set_progress": p(with_receipts, "progress", progress=1),
         },
+    ),
+    Operation(
+        "http.run_again",
+        why.ANOTHER_FORM,
+        why.SAME_REQUESTS,
+        no_growth=why.LIMITED_REQUEST,
+        costs={"http.run_again": run_again},
     ),
     Operation(
         "http.release",

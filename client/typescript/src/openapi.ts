@@ -917,6 +917,8 @@ export interface components {
             reason?: string;
             /** @description The job's status in that group. A leader before 0.12.0 omits it. */
             status?: string;
+            /** @description The failure's exception type and place, without the details of one event. */
+            cause?: string;
         };
         /**
          * Deliveries

@@ -94,6 +94,12 @@ def pull(s):
     return p(s.http, "POST", f"{s.pulled_group()}/pull", limit=s.shape.ids)
 
 
+def run_again(s):
+    event = s.db.get(T, s.fired()[0])
+    place = {"message_id": event.message_id, "partition": event.partition, "offset": event.offset}
+    return p(s.http, "POST", f"{TOPIC}/rerun", **place)
+
+
 def get(path):
     return lambda s: p(s.http, "GET", path)
 

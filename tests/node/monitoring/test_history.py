@@ -5,6 +5,7 @@ import trio
 
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.monitoring import history
+from tests.node.frontends.http.support import pulled, report, settle
 from tests.support.http_api import Api, cluster_api, publish
 from tests.support.secured import ADMIN_TOKEN, secured_broker, token_of
 
@@ -33,6 +34,16 @@ async def test_any_node_counts_each_attempt_once_and_reports_a_lost_share(autoju
         await nodes["n2"].kill()
         found = await Api(nodes["n1"]).get("/history")
         assert found["complete_ms"] == found["now_ms"]
+
+
+@pytest.mark.long
+async def test_a_reported_failure_is_no_success(autojump_clock):
+    async with cluster_api(autojump_clock) as (api, _):
+        first, *others = await pulled(api, 4)
+        await settle(api, "ack", [first])
+        await report(api, others, "failed", error_type="KeyError")
+        await trio.sleep(12)
+        assert totals((await api.get("/history"))["periods"]) == [4, 4, 1, 3]
 
 
 @pytest.mark.long

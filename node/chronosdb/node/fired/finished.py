@@ -13,7 +13,9 @@ from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark
 from chronosdb.node.peers.task_messages import FindFailures, JobOutcome, Results, Stretch
+from chronosdb.wire.causes import cause_of
 from chronosdb.wire.choices import JobStatus
+from chronosdb.wire.messages import FailedAttempt
 from chronosdb.wire.statuses import STATUSES
 
 _URGENCY: Final = {status: n for n, status in enumerate(STATUSES)}
@@ -49,6 +51,7 @@ async def read_statuses(
     """Return the status of each position, with the reason for its failure."""
     found = await read_finished(stories, leader, sorted(set(positions)), kafka_groups)
     rows = []
+    causes = []
     for at in range(0, len(positions), _STEP_OUTCOMES):
         await leader.give_way()
         some = [found[position] for position in positions[at : at + _STEP_OUTCOMES]]
@@ -57,7 +60,13 @@ async def read_statuses(
             failure = one.failure and failures.get(one.failure)
             reason = "" if failure is None else failure.reason or failure.error_type
             rows.append((one.outcome, reason[:_REASON_CHARS]))
-    return Results(rows, [found[position].status for position in positions])
+            causes.append("" if failure is None else _cause(failure))
+    return Results(rows, [found[position].status for position in positions], causes)
+
+
+def _cause(failure: FailedAttempt) -> str:
+    cause = cause_of(failure.reason, failure.traceback, failure.error_type, failure.error_place)
+    return cause[:_REASON_CHARS]
 
 
 async def find_failures(leader: Partition, request: FindFailures) -> Stretch:

@@ -14,6 +14,7 @@ from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.peers.task_messages import Tallies, Tally, TallyTasks
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.sched import RunSet
+from chronosdb.wire.statuses import FAILURES
 from chronosdb.wire.tasks import task_of
 
 _STEP_EVENTS: Final = 1024
@@ -44,7 +45,7 @@ async def tally(
                 if name not in by_task and len(by_task) < _NAMES_MAX:
                     by_task[name] = Tally()
                 if name in by_task:
-                    _count(by_task[name], finished[position])
+                    _count(leader, by_task[name], finished[position])
                 else:
                     uncounted += 1
     left_out = sample.gaps(runs[0][0], end) if runs else ()
@@ -114,9 +115,11 @@ async def _names(leader: Partition, start: int, stop: int) -> tuple[dict[int, st
     return shown, start + len(names)
 
 
-def _count(row: Tally, event: Finished) -> None:
+def _count(leader: Partition, row: Tally, event: Finished) -> None:
     row.outcomes[event.outcome] = row.outcomes.get(event.outcome, 0) + 1
     row.statuses[event.status] = row.statuses.get(event.status, 0) + 1
+    if event.status in FAILURES and event.failure and (failed_ms := event.failure.noted[1]):
+        row.failed_ms = max(row.failed_ms, leader.times.to_clock(failed_ms))
     if event.durations_ms:
         row.timed += len(event.durations_ms)
         row.total_ms += sum(event.durations_ms)

@@ -22,6 +22,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.messages.reports import FAILED_OUTCOMES
 
 PERIOD_MS: Final = 10_000
 _PERIODS: Final = 360
@@ -60,6 +61,9 @@ class _Counts(NamedTuple):
     fired: int = 0
     acked: int = 0
     failed: int = 0
+
+
+_ACKED: Final = _Counts._fields.index("acked")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +141,8 @@ class Histories:
                 known, earlier = before.get(info.id, (None, row))
                 if known is not counters:
                     earlier = [0] * len(row)
+                # An early ack is taken back when its job fails, so later successes make up for that.
+                row[_ACKED] = max(row[_ACKED], earlier[_ACKED])
                 if row != earlier:
                     growth[info.id] = [new - old for new, old in zip(row, earlier, strict=True)]
             if count % _TOPICS_PER_TURN == 0:
@@ -160,8 +166,10 @@ class Histories:
 def _row(counters: Counters, topic: str) -> list[int]:
     # A dead letter that is retried counts as acked in its own topic, which is no success.
     acked = 0 if topic.endswith(SUFFIX) else counters.settled[SettleReason.ACKED]
+    acked -= sum(counters.noted[status] for status in (*FAILED_OUTCOMES, "lost"))
+    failed = counters.failed + counters.noted["lost"]
     return [
-        *_Counts(counters.published, counters.fired, acked, counters.failed),
+        *_Counts(counters.published, counters.fired, acked, failed),
         *counters.lateness_ms.counts,
     ]
 

@@ -45,6 +45,8 @@ class Results(Message, frozen=True, array_like=True, tag=876):
     rows: list[tuple[JobOutcome, str]]
     #: The status of each. Nodes before 0.12.0 omit this.
     statuses: list[JobStatus] = field(default_factory=list)
+    #: The cause of each one's last failure, or "". They omit this too.
+    causes: list[str] = field(default_factory=list)
 
 
 class ReadResults(m.Call[Results], frozen=True, array_like=True, tag=875):
@@ -90,6 +92,8 @@ class Tally(Struct, array_like=True):
     max_ms: Count = 0
     #: The same events by their status. Nodes before 0.12.0 omit this.
     statuses: dict[JobStatus, Count] = field(default_factory=dict)
+    #: When the last of them has failed or was lost, or 0. They omit this too.
+    failed_ms: Millis = 0
 
     def add(self, other: Tally) -> None:
         """Include another tally in this one."""
@@ -97,6 +101,7 @@ class Tally(Struct, array_like=True):
             self.outcomes[outcome] = self.outcomes.get(outcome, 0) + count
         for status, count in other.statuses.items():
             self.statuses[status] = self.statuses.get(status, 0) + count
+        self.failed_ms = max(self.failed_ms, other.failed_ms)
         self.timed += other.timed
         self.total_ms += other.total_ms
         self.max_ms = max(self.max_ms, other.max_ms)

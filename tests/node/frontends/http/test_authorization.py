@@ -34,6 +34,7 @@ NEEDS = {
     "list_partitions": ("describe topic", None),
     "publish": ("publish topic", EVENT),
     "publish_batch": ("publish topic", {"events": [EVENT]}),
+    "run_again": ("publish topic, read topic", {"message_id": "a", "partition": 0, "offset": 0}),
     "get_event": ("read topic", None),
     "cancel_event": ("change topic", None),
     "reschedule_event": ("change topic", {"at": "now"}),

@@ -1,11 +1,12 @@
 """Over HTTP, a job has a status, a result and progress."""
 
 import pytest
+import trio
 
 from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
 from chronosdb.wire.statuses import ENDINGS
-from tests.node.frontends.http.support import STORY, G, lag, pulled, report, settle
-from tests.support.http_api import everywhere, ids
+from tests.node.frontends.http.support import LETTERS, STORY, G, lag, pull, pulled, report, settle
+from tests.support.http_api import everywhere, ids, publish
 
 
 async def outcome(api, name="e0"):
@@ -129,3 +130,41 @@ async def test_the_table_of_jobs_counts_statuses(mixed):
 )
 async def test_a_bad_query_is_refused(api, path):
     await api.get(path, 400)
+
+
+async def rerun(api, event, status=200):
+    place = {name: event[name] for name in ("message_id", "partition", "offset")}
+    return await api.post("/topics/t/rerun", status, **place)
+
+
+async def test_a_rerun_has_the_content_of_its_event_and_happens_once(api):
+    await publish(api, 1, key="k", meta={"n": 2**60, "b": {"base64": "/w=="}}, expires_after=60)
+    [event] = await pull(api, wait=5)
+    await report(api, [event], "failed")
+    assert [(await rerun(api, event))["duplicate"] for _ in range(2)] == [False, True]
+    [copy] = await pull(api, limit=2, wait=5)
+    assert [copy[name] for name in ("key", "meta", "payload")] == ["k", event["meta"], "x"]
+    assert copy["expires_ts"] is None
+
+
+async def test_a_rerun_of_a_retried_letter_has_its_own_headers(api):
+    await settle(api, "nack", await pulled(api), dead_letter=True)
+    await trio.sleep(1)
+    await api.post(LETTERS + "/retry", all=True)
+    await report(api, await pull(api, wait=5), "failed")
+    await rerun(api, (await api.pages("/topics/t/replay", by="fired"))[-1])
+    assert (await pull(api, wait=5))[0]["meta"] == {"task": "mail"}
+
+
+async def test_a_pending_event_is_not_run_again(api):
+    await rerun(api, (await publish(api, 1, after=60))[0], 404)
+
+
+async def test_a_failure_has_its_cause_and_its_time(api, node):
+    events = await pulled(api)
+    await trio.sleep(5)
+    await report(api, events, "failed", error_type="KeyError", error_place="a.py:1")
+    [row] = await api.pages("/topics/t/replay", by="fired", status="failed")
+    assert row["cause"] == "KeyError at a.py:1"
+    [row] = (await api.get("/topics/t/tasks"))["tasks"]
+    assert row["last_failure_ts"] == pytest.approx(node.now_ms, abs=1000)

@@ -282,6 +282,7 @@ _STATUSES: Final = {
     "ReplayQuery.status": "Only the events with this status. Separate several with commas.",
     "ReplayedEvent.status": "The job's status in that group. A leader before 0.12.0 omits it.",
     "TaskRuns.statuses": "Their number for each status, without those of leaders before 0.12.0.",
+    "last_failure_ts": "When the last of them has failed or was lost, in epoch ms, if that is known.",
     "JobReport.status": "How the jobs have ended.",
     "JobReport.result": "Any JSON value of up to 1 MiB, for a single receipt.",
     "JobReport.reason": "Why the jobs have not succeeded. The first 1,024 characters are kept.",

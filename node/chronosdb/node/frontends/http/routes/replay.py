@@ -98,6 +98,7 @@ class ReplayedEvent(Event, kw_only=True):
     outcome: JobOutcome | UnsetType = UNSET
     reason: str | UnsetType = UNSET
     status: str | UnsetType = UNSET
+    cause: str | UnsetType = UNSET
 
 
 class ReplayedPage(Output):
@@ -193,18 +194,22 @@ async def _with_outcomes(
         results = await call.session.on_leader(some)
         if wanted and not results.statuses:
             raise Conflict("a partition's leader is too old to tell statuses: finish the upgrade")
-        for (outcome, reason), status in zip_longest(results.rows, results.statuses):
+        for (outcome, reason), status, cause in zip_longest(
+            results.rows, results.statuses, results.causes
+        ):
             row = rows.popleft()
             if query.outcome in {None, outcome} and (not wanted or status in wanted):
-                row.convert = partial(_explained, row.convert, outcome, reason, status)
+                row.convert = partial(
+                    _explained, row.convert, outcome, reason=reason, status=status, cause=cause
+                )
                 kept.append(row)
     return kept
 
 
 def _explained(
-    convert: Callable[[], ReplayedEvent], outcome: JobOutcome, reason: str, status: str | None
+    convert: Callable[[], ReplayedEvent], outcome: JobOutcome, **texts: str | None
 ) -> ReplayedEvent:
-    return replace(convert(), outcome=outcome, reason=reason or UNSET, status=status or UNSET)
+    return replace(convert(), outcome=outcome, **{name: one for name, one in texts.items() if one})
 
 
 async def _rest(call: Call, request: m.Replay) -> m.ReplayPlace:

@@ -46,6 +46,7 @@ class TaskRuns(Output):
     mean_ms: int | None
     max_ms: int | None
     statuses: dict[JobStatus, int]
+    last_failure_ts: int | None
 
 
 class TaskTable(Output):
@@ -104,7 +105,9 @@ def _row(name: str, tally: Tally) -> TaskRuns:
     runs = sum(tally.outcomes.values())
     mean_ms = tally.total_ms // tally.timed if tally.timed else None
     max_ms = tally.max_ms if tally.timed else None
-    return TaskRuns(name or None, runs, tally.outcomes, mean_ms, max_ms, tally.statuses)
+    return TaskRuns(
+        name or None, runs, tally.outcomes, mean_ms, max_ms, tally.statuses, tally.failed_ms or None
+    )
 
 
 def _rank(row: TaskRuns) -> tuple[int, int, int, str]:

@@ -101,6 +101,9 @@ export const nullIf =
     throw error;
   };
 
+/** Tell whether a topic holds dead letters, or Celery's own records, and so no jobs. */
+export const isInternal = (name) => /(\.dlq|__(bindings|revoked|beat|broadcast))$/.test(name);
+
 export const topicIn = ({ topics }, name) => topics.find((topic) => topic.name === name);
 
 /** Call `load` for each topic. Return the rows of all, and the errors of those that failed. */

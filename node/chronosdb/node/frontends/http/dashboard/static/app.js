@@ -6,6 +6,7 @@ import { ApiError, abortReads, setToken, whoami } from "./api.js";
 import { cluster } from "./cluster.js";
 import { h, patch } from "./dom.js";
 import { event, events } from "./events.js";
+import { failures } from "./failures.js";
 import { group, groups } from "./groups.js";
 import { jobs } from "./jobs.js";
 import { deadLetter, deadLetters } from "./letters.js";
@@ -31,7 +32,8 @@ const VIEWS = new Map(
   Object.entries({
     timeline: { title: "Timeline", load: timeline, everyMs: 2000 },
     topic: { title: "Topic", load: topic, parent: "timeline" },
-    jobs: { title: "Jobs", load: jobs },
+    jobs: { title: "Jobs", load: jobs, everyMs: 10_000 },
+    failures: { title: "Failures", load: failures, parent: "jobs" },
     events: { title: "Events", load: events },
     event: { title: "Event", load: event, everyMs: 2000, parent: "events" },
     groups: { title: "Groups", load: groups, everyMs: 5000 },

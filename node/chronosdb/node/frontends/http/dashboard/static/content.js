@@ -17,9 +17,32 @@ export function eventLink(topic, event) {
   return mono(link(id, "event", { topic, id, ...keyOf(event), partition, offset }));
 }
 
+/** The jobs' names that this tab has shown. The filter suggests them. */
+export const knownNames = new Set();
+
 /** Return the column of the jobs' names, if any row has one. `onName` gives a name's link. */
-export const nameColumns = (rows, onName = (task) => task) =>
-  rows.some(({ task }) => task) ? [["Name", ({ task }) => task && mono(onName(task))]] : [];
+export function nameColumns(rows, onName = (task) => task) {
+  for (const { task } of rows) if (task) knownNames.add(task);
+  const name = ({ task }) => task && mono(onName(task));
+  return rows.some(({ task }) => task) ? [["Name", name, "name"]] : [];
+}
+
+/** Return the headers of a Celery task's message, or an empty object for another payload. */
+export function celeryHeaders({ payload }) {
+  try {
+    const { headers, content_type } = JSON.parse(payload);
+    return content_type && typeof headers.id === "string" ? headers : {};
+  } catch {
+    return {};
+  }
+}
+
+/** Show a job's result or progress. */
+export function jsonValue(value) {
+  const text = JSON.stringify(value);
+  const isCut = text.length > PAYLOAD_BYTES;
+  return h("pre.long", { tabindex: 0 }, indented(text.slice(0, PAYLOAD_BYTES), isCut), isCut && "…");
+}
 
 /** Return the column of the payloads, in which a Celery or Django task shows its arguments. */
 export const contentColumn = (rows) => [
@@ -85,7 +108,7 @@ export function details(event, pairs, topic) {
   const failed = (error) => ask({ title: "Could not download this", effect: error.message });
   return [
     h(
-      "div.pair",
+      "div.pair.uneven.top",
       {},
       card("Details", null, properties([...job, ...pairs])),
       card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers")),

@@ -1,14 +1,16 @@
 // Lists and searches events, shows one, and cancels, restores, reschedules or fires them.
 
-import { eachTopic, get, nullIf, overview, path, query, request, topicIn } from "./api.js";
-import { PREVIEW_BYTES, contentColumn, details, eventLink, fetchEvent, keyLink, nameColumns } from "./content.js";
+import { eachTopic, get, isInternal, nullIf, overview, path, query, request, topicIn } from "./api.js";
+import { PREVIEW_BYTES, contentColumn, details, eventLink, fetchEvent, keyLink, keyOf, knownNames, nameColumns } from "./content.js";
 import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
+import { againButton, copyId } from "./failures.js";
 import { content, moment, plural } from "./format.js";
 import { dueTime, publishButton, timeFields } from "./publish.js";
 import { lastCancelId, noteCancel, restoreButton, undoNotice } from "./restore.js";
 import { eachRow, selectable } from "./selection.js";
-import { JOB_OUTCOMES, jobBadge, stateBadge, story } from "./story.js";
+import { STATUSES, hasFailed, statusBadge } from "./statuses.js";
+import { relatives, stateBadge, story } from "./story.js";
 import { dueOn } from "./timeline.js";
 import {
   button,
@@ -99,7 +101,8 @@ const placeOf = (topic) => (event) => `${topic}/${event.partition}/${event.offse
 
 export async function events(params) {
   const data = await overview();
-  const results = params.q && !["key", "text"].includes(params.by) ? findById : list;
+  const find = params.q && !["key", "text"].includes(params.by) ? findById : list;
+  const results = await find(data, params).catch(failure);
   return [
     heading(
       "Events",
@@ -109,7 +112,7 @@ export async function events(params) {
     ),
     undoNotice(),
     filters(data.topics, params),
-    await results(data, params).catch(failure),
+    results,
   ];
 }
 
@@ -118,13 +121,13 @@ function filters(topics, params) {
     go("events", {
       ...fields,
       by: fields.q && fields.by,
-      outcome: fields.state === "fired" ? fields.outcome : null,
+      status: fields.state === "fired" ? fields.status : null,
       start: timeBound(fields.start, params.start),
       end: timeBound(fields.end, params.end),
     });
   const verb = STATES[stateOf(params)].time;
   const onchange = ({ target }) => target.form.requestSubmit();
-  const outcomes = [["", "Any"], ...Object.keys(JOB_OUTCOMES).map((name) => [name, name])];
+  const statuses = [["", "Any"], ...Object.keys(STATUSES).map((name) => [name, name])];
   return h(
     "form.filters",
     { onsubmit: submitted(search) },
@@ -142,8 +145,9 @@ function filters(topics, params) {
       ),
     ),
     stateOf(params) === "fired" &&
-      field("Outcome", select({ name: "outcome", onchange }, outcomes, params.outcome)),
-    field("Job name", filterInput("task", params.task)),
+      field("Status", select({ name: "status", onchange }, statuses, params.status ?? params.outcome)),
+    field("Job name", filterInput("task", params.task, "input.wide", "names")),
+    h("datalist", { id: "names" }, [...knownNames].sort().map((value) => h("option", { value }))),
     field(
       "Search by",
       select(
@@ -216,7 +220,7 @@ async function list({ axes, topics }, params) {
   const names = params.topic
     ? [params.topic]
     : [...known.keys()].filter(
-        (name) => known.get(name) !== 0 && !(order && name.endsWith(".dlq")),
+        (name) => known.get(name) !== 0 && !(isInternal(name) && (order || !name.endsWith(".dlq"))),
       );
   const found = await eachTopic(names, async (topic) => {
     const read = (more) =>
@@ -229,10 +233,11 @@ async function list({ axes, topics }, params) {
         limit: params.topic ? 50 : 5,
         max_payload: PREVIEW_BYTES,
       });
-    const outcomes = state === "fired" && { outcomes: true, outcome: params.outcome };
+    const { status, outcome } = params;
+    const outcomes = state === "fired" && { outcomes: true, status, outcome };
     // During a rolling upgrade there are no outcomes yet.
     const page =
-      outcomes && !params.outcome
+      outcomes && !status && !outcome
         ? ((await read(outcomes).catch(nullIf(409))) ?? (await read()))
         : await read(outcomes);
     if (!page.events.length && !page.next) return null;
@@ -261,15 +266,30 @@ async function list({ axes, topics }, params) {
       ? found.rows
       : empty(
           `No ${state} events match`,
-          "Try a wider time range or another topic.",
+          (await similarNames(names, params)) ?? "Try a wider time range or another topic.",
           linkButton(`Look among ${order ? "pending" : "fired"} events`, "events", {
             ...params,
             cursor: null,
             outcome: null,
+            status: null,
             state: order ? null : "fired",
           }),
         ),
   ];
+}
+
+/** Suggest the names that contain the filter's, unless some job has exactly that one. */
+async function similarNames(topics, params) {
+  if (!params.task) return null;
+  const names = async (topic) => (await get(path`/topics/${topic}/tasks`, { sample: 2000 })).tasks;
+  const recent = await eachTopic(topics, names).catch(() => ({ rows: [] }));
+  for (const { task } of recent.rows) if (task) knownNames.add(task);
+  if (knownNames.has(params.task)) return null;
+  const links = [...knownNames]
+    .filter((name) => name.toLowerCase().includes(params.task.toLowerCase()))
+    .slice(0, 10)
+    .map((task, i) => [i ? ", " : " Did you mean ", link(task, "events", { ...params, task })]);
+  return ["The filter needs a job's whole name.", links, links.length > 0 && "?"];
 }
 
 /** Return the number of matching events if the timeline's counters have it. */
@@ -286,7 +306,7 @@ const DUE = ["Due", (event) => time(event.schedule_ts)];
 
 /** Return the columns of a list. `states` are those that tell where each event stands. */
 const columns = (topic, rows, params = {}, states = [["State", stateBadge], DUE]) => [
-  ["Id", (event) => eventLink(topic, event)],
+  ["Id", (event) => eventLink(topic, event), rows.some(({ reason }) => reason) && "short"],
   ...nameColumns(rows, (task) => link(task, "events", { ...params, topic, task, cursor: null })),
   ...states,
   ...(rows.some((event) => content(event, "key"))
@@ -296,8 +316,8 @@ const columns = (topic, rows, params = {}, states = [["State", stateBadge], DUE]
 ];
 
 const outcomeColumns = (rows) => [
-  ...(rows[0].outcome ? [["Outcome", ({ outcome }) => jobBadge(outcome)]] : []),
-  ...(rows.some(({ reason }) => reason) ? [["Reason", ({ reason }) => mono(reason ?? "")]] : []),
+  ...(rows[0].outcome ? [["Status", (row) => statusBadge(row.status ?? row.outcome)]] : []),
+  ...(rows.some(({ reason }) => reason) ? [["Reason", ({ reason }) => mono(reason ?? ""), "half"]] : []),
   ["Fired", (event) => fromNow(event.fired_ts)],
   // Names and reasons need the room.
   ...(rows.some(({ task, reason }) => task || reason) ? [] : [DUE]),
@@ -311,8 +331,10 @@ const firedTable = (topic, rows, params) =>
     rows,
     columns(topic, rows, params, outcomeColumns(rows)),
     placeOf(topic),
-    (ticked) =>
-      withdrawButton("Withdraw selected", topic, `The selected events in ${topic}`, ticked),
+    (ticked) => [
+      rows.some(hasFailed) && againButton("Run selected again", topic, `The selected jobs in ${topic}`, ticked),
+      !rows.every(hasFailed) && withdrawButton("Withdraw selected", topic, `The selected events in ${topic}`, ticked),
+    ],
   );
 
 const cancelledTable = (topic, rows, params) =>
@@ -368,6 +390,10 @@ export async function event(params) {
     (params.offset && (await told().catch(nullIf(404, 409)))) ||
     (await told({ partition: null, offset: null }).catch(nullIf(409))) ||
     (await fetchEvent(topic, params));
+  if (found.groups?.some(hasFailed)) {
+    const copy = { message_id: copyId(found), ...keyOf(found), max_payload: 0 };
+    found.copy = await get(path`/topics/${topic}/event`, copy).catch(nullIf(404));
+  }
   const isQueued = found.groups?.some(({ state }) => state === "waiting");
   const isRetrying = found.groups?.some(({ state }) => state === "retrying");
   const isRunning = found.groups?.some(({ state, stop_ts }) => state === "running" && !stop_ts);
@@ -389,6 +415,7 @@ export async function event(params) {
     details(
       found,
       [
+        ...relatives(topic, found),
         ["Due", time(found.schedule_ts)],
         ["Published", time(found.published_ts)],
         ...(found.fired_ts ? [["Fired", time(found.fired_ts)]] : []),

@@ -115,6 +115,7 @@ export async function group(params) {
     heading(
       [name, " ", badge(mode)],
       ["Consumer group of ", link(topic, "groups", { topic })],
+      hasLeases && linkButton("Failures", "failures", { topic }),
       linkButton("Dead letters", "dead-letters", { topic }),
       hasLeases && pauseButton(topic, name, controls.paused),
     ),

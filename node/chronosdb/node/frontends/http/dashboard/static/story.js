@@ -1,11 +1,14 @@
 // What each group did with a fired event: its outcome, its failed attempts and their tracebacks.
 
 import { path, request } from "./api.js";
+import { celeryHeaders, jsonValue, keyOf } from "./content.js";
 import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
-import { elapsed, moment } from "./format.js";
+import { againButton } from "./failures.js";
+import { elapsed, moment, size } from "./format.js";
 import { letterActions } from "./letters.js";
 import { eachRow } from "./selection.js";
+import { STATUSES, hasFailed, statusBadge } from "./statuses.js";
 import {
   badge,
   button,
@@ -19,39 +22,10 @@ import {
   traceback,
 } from "./widgets.js";
 
-/** The label and tone of each outcome, in the order in which they matter to an operator. */
-const OUTCOMES = {
-  dead: ["dead letter", "bad"],
-  failed: ["failed", "bad"],
-  retrying: ["retrying", "warn"],
-  retried: ["retried", "warn"],
-  expired: ["expired", "warn"],
-  running: ["running", "info"],
-  waiting: ["waiting", "info"],
-  stopped: ["stopped", "plain"],
-  withdrawn: ["withdrawn", "plain"],
-  acked: ["acked", "good"],
-};
-/** The label and tone of each outcome in a list of fired events, and of an attempt's ending. */
-export const JOB_OUTCOMES = {
-  failed: ["failed", "bad"],
-  retrying: ["retrying", "warn"],
-  retried: ["retried", "warn"],
-  unfinished: ["unfinished", "info"],
-  succeeded: ["succeeded", "good"],
-  expired: ["expired", "warn"],
-  withdrawn: ["withdrawn", "plain"],
-};
-export const jobBadge = (outcome) => badge(...(JOB_OUTCOMES[outcome] ?? [outcome]));
+/** What the delivery's state adds to a status. */
 const SENTENCES = {
-  acked: "The group has handled it.",
-  failed: "Its job failed, and is not tried again.",
-  retried: "Its job was sent again, as a new event.",
-  expired: "It expired before the group handled it.",
   withdrawn: "It was withdrawn before its next attempt.",
   stopped: "It was stopped while it ran.",
-  skipped: "The group started, or was reset, after it fired.",
-  finished: "The group has finished with it. The outcome was not recorded.",
 };
 
 const HELD = " It waits until the group is resumed.";
@@ -71,15 +45,9 @@ const stopRequest = ({ state, stop_ts, stopped_by }) =>
     fromNow(stop_ts),
     state === "acked" ? "), but the handler finished first." : ").",
   ];
-/** Return an outcome's state, or what its worker has reported with the ack. */
-const shown = ({ state, ended_as }) =>
-  state === "acked" && ["failed", "retried"].includes(ended_as) ? ended_as : state;
-const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
-
-/** Show an event's state. That of a fired one is the outcome that needs attention most. */
-export function stateBadge({ state, withdrawn, groups = [] }) {
-  const worst = Object.keys(OUTCOMES).find((name) => groups.some((one) => shown(one) === name));
-  if (worst || withdrawn) return outcomeBadge(worst ?? "withdrawn");
+/** Show an event's state, or for a fired one, the status that needs attention most. */
+export function stateBadge({ state, status }) {
+  if (state === "fired" && status) return statusBadge(status);
   return badge(state, state === "pending" ? "info" : "plain");
 }
 
@@ -95,26 +63,41 @@ export function story(topic, event) {
       [
         link(outcome.group, "group", { topic, name: outcome.group }),
         " ",
-        outcomeBadge(shown(outcome)),
+        statusBadge(outcome.status ?? outcome.state),
         outcome.paused && [" ", badge("group paused", "warn")],
       ],
       tools(topic, event, outcome),
       h("p.sentence", {}, sentence(outcome), whyWaiting(outcome), stopRequest(outcome)),
+      outcome.progress !== null && [h("h3.part", {}, "Progress"), jsonValue(outcome.progress)],
+      outcome.result_bytes > 0 && [
+        h("h3.part", {}, "Result ", muted(size(outcome.result_bytes))),
+        outcome.result === null
+          ? h("p.sentence", {}, "The results are too large together. Use ", h("code", {}, "chronos get --group"), ".")
+          : jsonValue(outcome.result),
+      ],
       h(
         "div",
         {},
         outcome.failures.map((one) => attempt(one, outcome)),
       ),
-      outcome.attempts?.length > 0 && history(outcome.attempts),
+      lacksTraceback(event, outcome) &&
+        h("p.sentence.muted", {}, "Celery stores tracebacks only with the transport option ", h("code", {}, "store_tracebacks"), "."),
+      outcome.attempts?.length > 0 && history(outcome),
     ),
   );
 }
 
-function sentence({ state, ended_as, attempt, next_ts, worker, letter_state }) {
+const lacksTraceback = (event, { failures }) =>
+  failures.some((one) => one.error_type && !one.traceback) && "id" in celeryHeaders(event);
+
+function sentence({ state, status, attempt, next_ts, started_ts, worker, letter_state }) {
   const buffered = worker && ` It is in the buffer of ${workerName(worker)}.`;
-  switch (state) {
+  switch (status === "running" ? status : state) {
     case "running":
-      return `Attempt ${attempt} is running${worker ? ` on ${workerName(worker)}` : ""}.`;
+      return [
+        `Attempt ${attempt} is running${worker ? ` on ${workerName(worker)}` : ""}.`,
+        started_ts && [" It started ", fromNow(started_ts), "."],
+      ];
     case "retrying":
       return [`Attempt ${attempt} is due`, next_ts && [" ", fromNow(next_ts)], ".", buffered];
     case "waiting":
@@ -122,12 +105,17 @@ function sentence({ state, ended_as, attempt, next_ts, worker, letter_state }) {
     case "dead":
       return `It became a dead letter${["redriven", "purged"].includes(letter_state) ? `, which was ${letter_state}` : ""}.`;
     default:
-      return SENTENCES[shown({ state, ended_as })];
+      return SENTENCES[state] ?? STATUSES[status]?.[1];
   }
 }
 
-function tools(topic, event, { group, state, letter_id, letter_state }) {
+function tools(topic, event, { group, state, status, letter_id, letter_state }) {
   const subject = `${event.message_id} in ${topic}`;
+  if (status === "retried") return linkButton("Find the next run", "events", runsOf(topic, event));
+  if (state !== "dead" && hasFailed({ status }))
+    return event.copy
+      ? linkButton("Open its rerun", "event", { topic, id: event.copy.message_id, ...keyOf(event) })
+      : againButton("Run again", topic, subject, () => [event]);
   if (state === "retrying") return retryButton("Retry now", topic, group, subject, () => [event]);
   return (
     state === "dead" &&
@@ -138,11 +126,40 @@ function tools(topic, event, { group, state, letter_id, letter_state }) {
   );
 }
 
-function history(attempts) {
-  const ending = ({ ended_as }) =>
-    Object.hasOwn(JOB_OUTCOMES, ended_as)
-      ? jobBadge(ended_as)
-      : badge(ended_as.replace("_", " "), ended_as === "started" ? "info" : "warn");
+/** Return the search for a job's runs. Celery's have its task id, but not always as their own id. */
+const runsOf = (topic, event) => ({
+  topic,
+  state: "fired",
+  task: event.task,
+  by: "text",
+  q: celeryHeaders(event).id ?? event.message_id,
+});
+
+/** Return the properties that link a Celery task to its other runs, its parent and its children. */
+export function relatives(topic, event) {
+  const { id, retries, parent_id } = celeryHeaders(event);
+  if (!id) return [];
+  const among = (text, q) => link(text, "events", { state: "fired", by: "text", q });
+  // A retry names its own task as its parent.
+  const hasParent = typeof parent_id === "string" && parent_id !== id;
+  return [
+    ["Run", [`${(Number(retries) || 0) + 1} · `, link("All runs", "events", runsOf(topic, event))]],
+    ["Related", [hasParent && [link("Parent", "events", { q: parent_id }), " · "], among("Runs and children", id)]],
+  ];
+}
+
+const isSnooze = ({ counts, error_type }) => !counts && !error_type;
+
+function history({ attempts, failures }) {
+  const ending = ({ attempt, ended_as }) => {
+    if (ended_as === "started") return badge("no end reported", "info");
+    if (ended_as === "nacked") {
+      const isSnoozed = failures.some((one) => one.attempt === attempt && isSnooze(one));
+      return isSnoozed ? badge("snoozed") : statusBadge("failed");
+    }
+    if (Object.hasOwn(STATUSES, ended_as)) return statusBadge(ended_as);
+    return badge(ended_as.replace("_", " "), "warn");
+  };
   const took = ({ duration_ms, is_exact }) =>
     duration_ms === null ? muted("–") : [!is_exact && muted("about "), elapsed(duration_ms)];
   return table(attempts, [
@@ -157,10 +174,10 @@ function history(attempts) {
 function attempt(failed, outcome) {
   const isLast = failed === outcome.failures.at(-1);
   // A failure that was reported with the ack does not count either.
-  const isReported = isLast && shown(outcome) !== outcome.state;
+  const isReported = isLast && (outcome.status === "retried" || (outcome.state !== "dead" && hasFailed(outcome)));
   const summary = [
     h("b", {}, `Attempt ${failed.attempt}`),
-    !failed.counts && !failed.error_type && !isReported && badge("snoozed"),
+    isSnooze(failed) && !isReported && badge("snoozed"),
     h("span.reason", {}, failed.reason || muted("no reason given")),
     !failed.traceback && failed.error_place && muted(`at ${failed.error_place}`),
     muted(failed.worker && `${workerName(failed.worker)} · `, fromNow(failed.failed_ts)),

@@ -1,6 +1,6 @@
 // The first screen: pending events by due time and topic, and the last hour.
 
-import { ApiError, get } from "./api.js";
+import { ApiError, get, isInternal } from "./api.js";
 import { barChart, sparkline, swatch } from "./charts.js";
 import { h } from "./dom.js";
 import { DAY_MS, clock, date, duration, minute, number, plural, size, sum } from "./format.js";
@@ -32,6 +32,8 @@ const BUCKETS = { hour: "minute", day: "half hour", month: "day", year: "week" }
 const colors = new Map();
 const colorOf = (topic) => colors.get(topic.name) ?? OTHER;
 
+const isHidden = ({ name, pending }) => (name.endsWith(".dlq") ? !pending : isInternal(name));
+
 /** Return a topic's pending events in each bucket of one of the axes. */
 export function dueOn(axes, axis, topic) {
   const first = sum(axes.slice(0, axes.indexOf(axis)).map(({ size }) => size));
@@ -51,7 +53,7 @@ export async function timeline(params) {
   const axis = axes.find(({ name }) => name === params.range) ?? axes.find(hasEvents) ?? axes[0];
   const letters = new Map(data.topics.map((topic) => [topic.name, topic.dead_letters]));
   const topics = data.topics
-    .filter((topic) => params.topic || topic.pending || !topic.name.endsWith(".dlq"))
+    .filter((topic) => params.topic || params.internal || !isHidden(topic))
     .sort((a, b) => b.pending - a.pending)
     .map((topic) => ({
       ...topic,
@@ -194,7 +196,14 @@ function topicTable(axis, topics, params) {
   };
   return card(
     "Topics",
-    newTopicButton(),
+    [
+      !params.topic &&
+        linkButton(`${params.internal ? "Hide" : "Show"} internal topics`, "timeline", {
+          range: params.range,
+          internal: params.internal ? null : 1,
+        }),
+      newTopicButton(),
+    ],
     table(topics.slice(first, first + PAGE_ROWS), [
       [
         "Topic",

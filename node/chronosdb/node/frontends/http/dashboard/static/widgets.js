@@ -26,10 +26,10 @@ export const notice = (text, tone = "warn") => h(`p.notice.${tone}`, {}, text);
 export const field = (label, input) => h("label", {}, h("span", {}, label), input);
 export const input = (name, attributes) => h("input", { name, autocomplete: "off", ...attributes });
 /** A filter's text. A text field drops line breaks, and would then select other events. */
-export const filterInput = (name, value, tag = "input") =>
+export const filterInput = (name, value, tag = "input", list) =>
   /[\r\n]/.test(value ?? "")
     ? h("span.reason", {}, value, h("input", { name, type: "hidden", value }))
-    : h(tag, { name, value, autocomplete: "off" });
+    : h(tag, { name, value, list, autocomplete: "off" });
 export const sideBySide = (...fields) => h("div.fields", {}, fields);
 export const toolbar = (...tools) => h("div.tools", {}, tools);
 export const button = (text, onclick, tone = "plain") =>
