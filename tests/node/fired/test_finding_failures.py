@@ -110,5 +110,6 @@ async def test_the_table_says_that_retention_has_shortened_its_period(clock):
         await run(db, 20, lambda _: "failed")
         await trio.sleep(120)
         table = await Api(node).get(TASKS)
-        assert (table["tasks"], table["more"]) == ([], True)
+        assert table["tasks"] == []
+        assert table["more"]
         assert not (await Api(node).get(TASKS, since="now"))["more"]

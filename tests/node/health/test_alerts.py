@@ -12,7 +12,6 @@ from chronosdb.client import Event
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.monitoring.loop_lag import LoopLag
-from tests.node.fired.test_statuses import abandon
 from tests.node.partition.support import NODE, SHORT, days
 from tests.process.harness import http_get
 from tests.process.machine_cluster import fill, machine_cluster
@@ -142,7 +141,8 @@ async def test_a_lost_job(clock):
     async with topic_broker(clock, **HTTP) as (node, _), node.library() as db:
         await db.publish("t", b"", message_id="a")
         before = await page_of(node)
-        await abandon(node)
+        async with node.library() as other, other.consume("t", group="g", mode="shared") as events:
+            (await events.receive(1)).start(ack=True)
         await trio.sleep(30)
         assert fired([{"a": before}, *[{"a": await page_of(node)}] * 2], 60) == {"JobsLost"}
 

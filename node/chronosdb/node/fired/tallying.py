@@ -89,8 +89,8 @@ def _around_groups(leader: Partition, first: int, end: int, size: int) -> RunSet
 def _reached(group: GroupState) -> int:
     """Return the position that follows the last one which a group has settled or is to retry."""
     settled = (stop for _, stop in group.cursor.above())
-    retried = group.retries.rows()["position"][-1:] + 1
-    return max([group.cursor.low, *settled, *retried.tolist()])
+    retried = (int(at) + 1 for at in group.retries.rows()["position"][-1:])
+    return max([group.cursor.low, *settled, *retried])
 
 
 async def _deleted_until(leader: Partition, since_ms: int) -> int | None:

@@ -49,7 +49,8 @@ async def test_a_wait_that_runs_out_returns_the_unfinished_story(api):
     await pulled(api)
     began_s = trio.current_time()
     story = await api.get(STORY, message_id="e0", wait="15s")
-    assert (story["status"], story["has_ended"]) == ("running", False)
+    assert story["status"] == "running"
+    assert story["has_ended"] is False
     assert trio.current_time() - began_s == pytest.approx(15, abs=0.1)
 
 
