@@ -13,9 +13,9 @@ import anyio
 import click
 
 from chronosdb.client import Client, connect
-from chronosdb.client.cli.credentials import Credentials
 from chronosdb.client.cli.output import Output
 from chronosdb.client.cli.values import Seconds
+from chronosdb.common.credentials import Credentials
 
 P = ParamSpec("P")
 T = TypeVar("T")
