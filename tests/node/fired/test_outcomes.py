@@ -11,6 +11,7 @@ from chronosdb.node.fired.finished import read_finished
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wire import messages as m
 from tests.node.backup.support import source
+from tests.node.fired.reporting import MOVES, STAYS, leader, start_acked, told
 from tests.node.fired.support import (
     CANARY,
     consume,
@@ -23,7 +24,6 @@ from tests.node.fired.support import (
 )
 from tests.node.groups.running_jobs import Line, crash
 from tests.node.partition.support import KB, NODE, SHORT, SMALL, days, fill_up, restart_and_wait
-from tests.node.splitting.support import KEYS, home
 from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.http_api import Api
 from tests.support.in_process import topic_broker
@@ -32,30 +32,11 @@ from tests.support.secured import secured_broker, token_of
 from tests.support.webhooks import URL, hooked
 
 GROUP = "/topics/t/groups/g"
-STAYS = next(key for key in KEYS if home(key, 4) == 0)
-MOVES = next(key for key in KEYS if home(key, 4) == 3)
-
-
-def leader(node):
-    return node.node.mode.partition_manager.open_partitions()[0]
 
 
 async def keep_history(db):
     await db.create_group("t", "g")
     await db.update_group("t", "g", history=True)
-
-
-async def start_acked(events):
-    await trio.sleep(0.1)
-    [event] = await events.poll(1, reserve=True)
-    assert await event.start(ack=True)
-    return event
-
-
-async def told(db, name="a"):
-    """Wait for what was sent in the background, and return an event's outcome."""
-    await trio.sleep(1)
-    return await outcome(db, name)
 
 
 def endings(now):

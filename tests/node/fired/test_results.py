@@ -7,8 +7,8 @@ from chronosdb.client import Conflict, InvalidArgument, Worker
 from chronosdb.node.partition.stored import records
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
+from tests.node.fired.reporting import MOVES, STAYS, leader, start_acked, told
 from tests.node.fired.support import CANARY, consume, finished, holders, outcome, queue_up
-from tests.node.fired.test_outcomes import MOVES, STAYS, leader, start_acked, told
 from tests.node.partition.support import KB, SMALL, fill_up
 from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.in_process import topic_broker

@@ -8,8 +8,8 @@ import trio
 from chronosdb.client import InvalidArgument
 from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.wire.statuses import ENDINGS, STATUSES
+from tests.node.fired.reporting import MOVES, STAYS, abandon, leader, start_acked
 from tests.node.fired.support import consume, outcome, queue_up
-from tests.node.fired.test_outcomes import MOVES, STAYS, leader, start_acked
 from tests.node.groups.running_jobs import Line
 from tests.support.in_process import topic_broker
 from tests.tidy.repository import read
@@ -25,13 +25,6 @@ async def status(db, name="a"):
 
 async def listed(db, wanted):
     return "".join([one.event.message_id async for one in db.group_events("t", "g", status=wanted)])
-
-
-async def abandon(node, names="a"):
-    """Ack some jobs early in a client that then goes away."""
-    async with node.library() as other, consume(other, reserves=True) as events:
-        for _ in names:
-            await start_acked(events)
 
 
 def test_the_manual_has_the_table_of_statuses():
