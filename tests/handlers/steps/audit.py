@@ -27,8 +27,9 @@ async def audit(world, _span):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read_topic, world)
         nursery.start_soon(_read_stories, world)
-        for job in [one for one in world.history.publishes if not one.is_side][-2:]:
-            nursery.start_soon(_wait_for_end, world, job)
+        jobs = [one for one in world.history.publishes if not one.is_side]
+        for job, group in zip(jobs[::-1], (world.program.groups[0].name, None), strict=False):
+            nursery.start_soon(_wait_for_end, world, job, group)
 
 
 async def read_topic(world, prefix=""):
@@ -83,9 +84,9 @@ async def _read_stories(world):
         world.note("story", begin_s, (job, story is not None))
 
 
-async def _wait_for_end(world, job):
+async def _wait_for_end(world, job, group):
     begin_s = trio.current_time()
     where = world.program.topic, world.history.publishes[job].message_id
     with suppress(ChronosError):  # The job may run for longer, or have been erased.
-        story = await world.db.wait(*where, key=job.key, timeout=_WAIT_S)
+        story = await world.db.wait(*where, key=job.key, group=group, timeout=_WAIT_S)
         world.note("ends", begin_s, (job, {one.group: one for one in story.groups}))

@@ -7,9 +7,8 @@ import trio
 
 from chronosdb.client import AuthError, ChronosError, NotFound, Timeout
 from chronosdb.node.fired import waiting
+from tests.node.fired.reporting import MOVES, STAYS, abandon, start_acked
 from tests.node.fired.support import consume, queue_up
-from tests.node.fired.test_outcomes import MOVES, STAYS, start_acked
-from tests.node.fired.test_statuses import abandon
 from tests.support.secured import secured_broker, token_of
 
 
@@ -215,6 +214,43 @@ async def test_a_wait_follows_the_leader(nodes, how):
                 await (await anext(events)).ack()
             await trio.sleep(1)
     assert ended[0].status == "succeeded"
+
+
+@pytest.mark.parametrize("result", [None, {"sum": "é"}])
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_a_short_wait_tells_the_same_story_without_reading(db, monkeypatch, result, is_moved):
+    await db.publish("t", b"x", message_id="a", key="k", after=100 * is_moved)
+    await db.reschedule("t", "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        with monkeypatch.context() as patch:
+            patch.delattr(waiting.Waits, "story_at_end")
+            async with waiter(db, group="g") as ended:
+                event.report("succeeded", result=result)
+    assert ended == [await db.story("t", "a", group="g")]
+
+
+@pytest.mark.parametrize("first", ["nack", "dead_letter"])
+async def test_a_short_wait_keeps_a_failure_that_comes_during_it(db, first):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        async with waiter(db, group="g") as ended:
+            await getattr(event, first)(reason="no")
+            if first == "nack":
+                await (await anext(events)).ack()
+            await trio.sleep(5)
+    assert [one.reason for one in ended[0].of("g").failures] == ["no"]
+
+
+async def test_a_short_wait_can_be_given_up(node, db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        await anext(events)
+        async with node.library() as other, waiter(other, group="g"):
+            assert waits(node).count == 1
+        await trio.sleep(1)
+        assert waits(node).count == 0
 
 
 async def test_a_waiter_loses_its_answer_with_its_grant(clock):

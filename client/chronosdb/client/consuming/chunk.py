@@ -97,8 +97,7 @@ class Chunk:
         self.offsets = checked_column("offsets", message.offsets, count)
         self.published = checked_column("published", message.published, count)
         self.attempts = checked_column("attempts", message.attempts, count, "H")
-        #: One byte per event: OPEN, SETTLED or EXPIRED.
-        self.marks = bytearray(count)
+        self.marks = bytearray(count)  #: One byte per event: OPEN, SETTLED or EXPIRED.
         #: The events at indices [handed, end) are buffered. Later ones were returned to the node.
         self.handed = 0
         self.lease_s = message.lease_ms / 1000
@@ -112,8 +111,7 @@ class Chunk:
             self._read_needs(message)
         if attachment.age_s > self.lease_s / 2:
             self._require_claims()  # The process was frozen, or the node's clock has stepped back.
-        #: See `Suspends`.
-        self.uncounted_s = attachment.suspends.before_delivery()
+        self.uncounted_s = attachment.suspends.before_delivery()  #: See `Suspends`.
         #: The events that left the buffer, and wait for the response to a claim.
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.

@@ -7,8 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias, TypeVar
 
-import trio
-
 from chronosdb.node.api.access import Action, Kind, Permission, Policy, Principal, Resource
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.kafka.placing import KnownCounts
@@ -69,8 +67,8 @@ class BaseSession:
         self._sink = sink
         #: Invariant: each subscription has joined its group or is about to.
         self._subscriptions: dict[int, Subscription] = {}
-        #: The scope of each open `AwaitEnd`, by its request number.
-        self._waits: dict[int, trio.CancelScope] = {}
+        #: What gives up each open `AwaitEnd`, by its request number.
+        self._waits: dict[int, Callable[[], None]] = {}
         self._known_counts: KnownCounts = {}
         self._tally = Tally(backend.consumers.tally)
         self._replays = (
@@ -136,6 +134,8 @@ class BaseSession:
 
     def close(self) -> None:
         """End all subscriptions and replays. Leased events become available to other consumers."""
+        for give_up in list(self._waits.values()):
+            give_up()
         self.policy.close()
         if self._subscriptions:
             self._backend.consumers.leave(*self._subscriptions.values())

@@ -549,20 +549,19 @@ class Node:
         grace_ms = self._config.lease_grace_ms
         consumers = Consumers(broker, mode.owners, grace_ms, self._config.reconnect_grace_ms)
         coordinator = Coordinator(metadata, fanout, consumers, mode.may_lead, env.random)
-        details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
         schedules = Schedules(env, metadata, broker, fanout, mode.scheduler_leadership)
         accounts = Accounts(metadata, env.clock)
         groups = GroupAdmin(broker, consumers, coordinator, fanout, env.clock)
         controls = ControlAdmin(broker, metadata, consumers, fanout)
         webhooks = self._webhooks.admin(mode, broker, groups, controls, accounts)
-        admin = mode.administration()
-        admin.overview.add_check(webhooks.targets.problems)
+        (admin := mode.administration()).overview.add_check(webhooks.targets.problems)
+        details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
         has_kafka = self._config.kafka_listen is not None
+        is_alone = mode.is_standalone
         locator = Locator(broker, metadata, fanout, has_kafka=has_kafka)
         placer = Placer(broker, fanout, env.clock.now_ms)
         offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
-        running = RunningJobs(consumers)
-        stories = Stories(broker, consumers, running, env.clock)
+        stories = Stories(broker, consumers, running := RunningJobs(consumers), env.clock)
         withdrawer = Withdrawer(broker, consumers, stories)
         return Backend(
             clock=env.clock,
@@ -589,9 +588,7 @@ class Node:
             pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
             lease_watcher=LeaseWatcher(broker, metadata, fanout, env.life, grace_ms),
             schedules=schedules,
-            splits=Splits(
-                metadata, broker, fanout, is_one_machine=mode.is_standalone, has_kafka=has_kafka
-            ),
+            splits=Splits(metadata, broker, fanout, is_one_machine=is_alone, has_kafka=has_kafka),
             stats=Stats(env, broker, details, server.traffic, load.busy),
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),
             histories=Histories(broker, metadata, fanout, env.clock.now_ms),

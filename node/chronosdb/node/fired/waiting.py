@@ -7,7 +7,7 @@ leader to send word, so that no request stays open between the two.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
@@ -18,6 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.fired.short_waits import ShortWait
 from chronosdb.node.fired.stories import Stories
 from chronosdb.node.fired.watching import Waiter, Watch
 from chronosdb.node.metadata.metadata import Metadata
@@ -91,8 +92,7 @@ class Waits:
                 if (found := await self._stories.find(leader, request)) is None:
                     return await self._stories.story(leader, request)
                 waiter = Waiter(found.offset, request.group, await _expiry(leader, found.offset))
-            watch = self._watches.get(leader) or self._watches.setdefault(leader, Watch(leader))
-            watch.add(waiter)
+            watch = self._add(leader, waiter)
             try:
                 is_stored = await self._place(leader, watch, waiter)
                 while True:
@@ -101,8 +101,38 @@ class Waits:
                     if story := await self._ended_story(leader, watch, waiter, request):
                         return story
             finally:
-                if watch.remove(waiter):
-                    del self._watches[leader]
+                self._remove(leader, waiter)
+
+    def begin_short(
+        self, leader: Partition, request: m.GetStory, then: Callable[[m.StoryReply | None], None]
+    ) -> Callable[[], None] | None:
+        """Begin a `ShortWait` if the job allows one, and return the function that gives it up."""
+        if self.count >= MAX_WAITERS or (wait := ShortWait.of(leader, request)) is None:
+            return None
+
+        def end() -> None:
+            self.count -= 1
+            self._remove(leader, wait)
+            del wait.then
+
+        def finish(story: m.StoryReply | None) -> None:
+            end()
+            then(story)
+
+        assert wait.firing is not None
+        wait.then = finish
+        self.count += 1
+        self._add(leader, wait).place(wait, wait.firing.position)
+        return end
+
+    def _add(self, leader: Partition, waiter: Waiter) -> Watch:
+        watch = self._watches.get(leader) or self._watches.setdefault(leader, Watch(leader))
+        watch.add(waiter)
+        return watch
+
+    def _remove(self, leader: Partition, waiter: Waiter) -> None:
+        if self._watches[leader].remove(waiter):
+            del self._watches[leader]
 
     async def await_end(self, request: WatchEnd) -> None:
         """Wait until a story may have ended, or for `wait_ms`, on whichever node leads its partition.

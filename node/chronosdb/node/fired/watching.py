@@ -15,7 +15,6 @@ from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.wal import Record
 
 
-@final
 class Waiter(Signal):
     """One wait. It is set after each record that concerns its event."""
 
@@ -28,6 +27,13 @@ class Waiter(Signal):
         self.firing: Firing | None = None
         self.position: int | None = None
 
+    def concern(self, part: Record | None) -> None:
+        """Note a record that names the event; None if the node has stopped leading."""
+
+    def after_commit(self) -> None:
+        """Go on, now that a commit with such records is applied."""
+        self.set()
+
 
 @final
 class Watch:
@@ -38,7 +44,8 @@ class Watch:
         #: The inner dicts are ordered sets, so that simulations are deterministic.
         self._by_offset: dict[int, dict[Waiter, None]] = {}
         self._by_position: dict[int, dict[Waiter, None]] = {}
-        self._unfollow = leader.history().follow(self._check_leader)
+        self._concerned: dict[Waiter, None] = {}
+        self._unfollow = leader.history().follow(self._after_commit)
         leader.set_watcher(self)
 
     def add(self, waiter: Waiter) -> None:
@@ -55,6 +62,7 @@ class Watch:
         """End a wait. After the last one, leave the partition and return True."""
         _discard(self._by_offset, waiter.offset, waiter)
         _discard(self._by_position, waiter.position, waiter)
+        self._concerned.pop(waiter, None)
         if not self._by_offset:
             self._unfollow()
             self._leader.set_watcher(None)
@@ -65,12 +73,16 @@ class Watch:
         return any(self._within(runs))
 
     def applied(self, record: Record) -> None:
-        """Wake the waiters whose events a committed record names."""
+        """Tell the waiters whose events a committed record names."""
         for part in records.parts(record):
-            for waiter in self._concerned(part):
-                waiter.set()
+            self._tell(self._named(part), part)
 
-    def _concerned(self, part: Record) -> Iterable[Waiter]:
+    def _tell(self, waiters: Iterable[Waiter], part: Record | None) -> None:
+        for waiter in waiters:
+            waiter.concern(part)
+            self._concerned[waiter] = None
+
+    def _named(self, part: Record) -> Iterable[Waiter]:
         match part.kind:
             case Kind.FIRE:
                 self._fire(part)
@@ -104,19 +116,20 @@ class Watch:
     def _all(self) -> Iterator[Waiter]:
         return chain.from_iterable(self._by_offset.values())
 
-    def _check_leader(self) -> None:
+    def _after_commit(self) -> None:
         if self._leader.stopping or not self._leader.deliveries.holds.may_send():
-            for waiter in self._all():
-                waiter.set()
+            self._tell(self._all(), None)
+        while self._concerned:
+            self._concerned.popitem()[0].after_commit()
 
 
 def _positions_named(part: Record) -> Sequence[Run]:
-    """Return the positions whose jobs a record may have ended."""
+    """Return the positions whose jobs a record may have ended or failed."""
     match part.kind:
         case Kind.SETTLE:
             return records.read_settle(part).pairs
-        case Kind.FAILURE if (note := records.read_failure(part)).outcome:
-            return records.unpack_runs(note.runs)
+        case Kind.FAILURE:
+            return records.unpack_runs(records.read_failure(part).runs)
         case Kind.WITHDRAW:
             return records.unpack_runs(part.body)
         case Kind.GROUP:

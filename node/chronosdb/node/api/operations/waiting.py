@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -27,37 +30,55 @@ class WaitOperations(BaseSession):
 
     @operation(Action.READ, on_its_topic, m.AwaitEnd)
     async def submit_wait(self, request: m.AwaitEnd, *, done: Done[m.StoryReply]) -> None:
-        """Begin to wait on a partition that this node leads, in a task of the session's sink."""
+        """Begin to wait on a partition that this node leads. The session needs a sink."""
         assert self._sink is not None, "a wait needs a session with a sink"
         if len(self._waits) >= MAX_SESSION_WAITS or request.request in self._waits:
             raise Overloaded(
                 f"this connection already waits for {len(self._waits)} jobs; try again"
             )
         leader = await self._partition(request.topic, request.partition, request.partitions)
-        scope = self._waits[request.request] = trio.CancelScope()
+        number = request.request
+        spawn = self._sink.spawn
 
-        async def wait() -> None:
-            answer: m.StoryReply | ChronosError | None = None
-            try:
-                with scope:
-                    answer = await self._backend.waits.story_at_end(leader, request)
-            except (ChronosError, WalError) as error:
-                answer = client_error(error)
-            finally:
-                del self._waits[request.request]
+        def respond(answer: m.StoryReply | ChronosError | None) -> None:
+            del self._waits[number]
             if not self._may(Action.READ, Kind.TOPIC, request.topic):
                 answer = AuthError(f"the grant to read topic {request.topic!r} was revoked")
             elif answer is not None and self.output.is_tight:
                 answer = Overloaded("the node has no memory for more responses; try again")
             done(Timeout("the wait was given up") if answer is None else answer)
 
-        self._sink.spawn(wait)
+        async def wait(scope: trio.CancelScope) -> None:
+            answer: m.StoryReply | ChronosError | None = None
+            try:
+                with scope:
+                    answer = await self._backend.waits.story_at_end(leader, request)
+            except (ChronosError, WalError) as error:
+                answer = client_error(error)
+            respond(answer)
+
+        def go_on(story: m.StoryReply | None) -> None:
+            if story is not None:
+                respond(story)
+            else:
+                self._waits[number] = (scope := trio.CancelScope()).cancel
+                with suppress(RuntimeError):  # The connection has just ended.
+                    spawn(partial(wait, scope))
+
+        def give_up(end: Callable[[], None]) -> None:
+            end()
+            respond(None)
+
+        if (end := self._backend.waits.begin_short(leader, request, go_on)) is None:
+            go_on(None)
+        else:
+            self._waits[number] = partial(give_up, end)
 
     @operation(Action.READ, on_session, m.StopWaiting, inline=True)
     def stop_waiting(self, wait: int) -> None:
         """Give up a wait of `submit_wait`. Do nothing if it has ended."""
-        if (scope := self._waits.get(wait)) is not None:
-            scope.cancel()
+        if (give_up := self._waits.get(wait)) is not None:
+            give_up()
 
     @operation(Action.READ, on_its_topic, WatchEnd)
     async def await_end(self, request: WatchEnd) -> None:

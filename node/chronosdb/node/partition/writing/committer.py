@@ -196,8 +196,7 @@ class Committer:
         self._env = env
         #: Returns the cluster's feature level, once this node leads the partition.
         self.feature_level = feature_level
-        #: None on a standalone node.
-        self._replication = replication
+        self._replication = replication  #: None on a standalone node.
         self._loop = loop
         self._log = log
         self._lock = lock  # It is held for every change to the log.
@@ -824,7 +823,7 @@ class Committer:
             if waited_ms >= LATE_MS + self._options.tick_ms:
                 self._loop.lateness.add(waited_ms)
             self.on_fired()
-        for listener in self.listeners:
+        for listener in self.listeners[:]:
             listener()
 
     async def _drop_segments(self) -> None:
