@@ -47,6 +47,11 @@ class RetryPolicy:
         _check("max_attempts", self.max_attempts, 1, ATTEMPTS_MAX)
         _check("ack_timeout_ms", self.ack_timeout_ms, 1, DURATION_MAX_MS)
         _check("backoff_max_ms", self.backoff_max_ms, 0, DURATION_MAX_MS)
+        if self.backoff_max_ms < self.backoff_ms <= DURATION_MAX_MS:
+            raise PolicyError(
+                f"backoff_ms is {self.backoff_ms}: it must be from 0 to {self.backoff_max_ms},"
+                " unless you raise backoff_max_ms too"
+            )
         _check("backoff_ms", self.backoff_ms, 0, self.backoff_max_ms)
         _check("multiplier", self.multiplier, 1, MULTIPLIER_MAX)
         _check("jitter", self.jitter, 0, 1)

@@ -353,7 +353,8 @@ def _existing(topic: TopicInfo, request: CreateTopic) -> Result:
     detail = (
         f"topic {quoted(topic.name)} exists with partitions={topic.partitions}, "
         f"settings={dict(topic.settings)}; asked for partitions={request.partitions}, "
-        f"settings={dict(sorted(request.settings.items()))}; change its settings with update_topic"
+        f"settings={dict(sorted(request.settings.items()))}; pass exist_ok to use it as it is,"
+        " or change its settings with update_topic"
     )
     if request.partitions > topic.partitions:
         detail += ", and split it for more partitions"
