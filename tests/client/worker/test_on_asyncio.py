@@ -672,7 +672,7 @@ async def test_a_new_task_keeps_the_priority_of_its_handler(scene, monkeypatch):
         starts.append("urgent")
         if len(starts) == 1:
             await scene.db.publish(other, b"")
-            subscriptions = scene.worker._supervisors[0]._subscriptions
+            subscriptions = [one.subscription for one in scene.worker._supervisors[0]._members]
             while not all(one._inbox.credits.buffered for one in subscriptions):  # noqa: ASYNC110
                 await asyncio.sleep(0.001)
 

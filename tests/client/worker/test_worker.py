@@ -263,7 +263,7 @@ def test_unusable_handlers_are_rejected_on_registration() -> None:
     for function in (opaque, wrong_client, ambiguous, generator):
         with pytest.raises(TypeError, match=function.__name__):
             worker_of(function)
-    with pytest.raises(InvalidArgument, match="its own group"):
+    with pytest.raises(InvalidArgument, match="its own topic"):
         worker_of(lambda: None).handler("t", group="g")(lambda: None)
 
 

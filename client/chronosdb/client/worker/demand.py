@@ -147,6 +147,14 @@ class Demand:
         intake.on_free = partial(self._note_end, share, level)
         intake.on_start = partial(self._note_start, share, level)
 
+    def remove(self, handler: Handler) -> None:
+        """Remove a handler whose tasks have ended."""
+        shares = self._levels[handler.priority].shares
+        share = next(one for one in shares if one.handler is handler)
+        del shares[share]
+        if self._turns is not None and share.lane is not None:
+            self._turns.lanes.remove(share.lane)
+
     async def run(self) -> None:
         """Keep the windows up to date until cancelled."""
         async with anyio.create_task_group() as tasks:

@@ -4,19 +4,35 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject
+from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.sync import SyncClient, SyncDelivery
-from chronosdb.client.worker.decoding import decoder
+from chronosdb.client.worker.decoding import Decode, decoder
 from chronosdb.wire.event import Event
 
 #: Computes a value from an event and the client, which are both async or both blocking.
 Source: TypeAlias = Callable[[Any, Any], Any]
+
+_NOT_PAYLOADS: Final = (
+    inspect.Parameter.empty,
+    Any,
+    object,
+    Delivery,
+    SyncDelivery,
+    Client,
+    SyncClient,
+)
+_SCALARS: Final = str, int, float, bool
+#: How many payloads of a `str` parameter are parsed, at most, to see whether they are JSON.
+_TEXT_CHECKS: Final = 100
+_decode_json: Final = msgspec.json.Decoder(str | dict[str, msgspec.Raw]).decode
 
 
 def is_async(function: Callable[..., object]) -> bool:
@@ -25,21 +41,30 @@ def is_async(function: Callable[..., object]) -> bool:
     return any(map(inspect.iscoroutinefunction, candidates))
 
 
+def resolved_signature(function: Callable[..., object], name: str) -> inspect.Signature:
+    """Return a handler's signature, with its annotations evaluated.
+
+    Raises:
+        TypeError: the handler is a generator, or an annotation has an unknown name.
+    """
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"the handler {name} is a generator and would never run: remove `yield`")
+    try:
+        return inspect.signature(function, eval_str=True)
+    except NameError as error:
+        raise TypeError(
+            f"cannot resolve the annotations of the handler {name}: {error};"
+            " define or import the type at module level, before the handler"
+        ) from None
+
+
 def bind(function: Callable[..., object], name: str) -> Source:
     """Return a function that calls the handler `function`, given an event and the client.
 
     Raises:
         TypeError: the handler is a generator, or one of its parameters cannot be supplied.
     """
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError(f"the handler {name} is a generator and would never run: remove `yield`")
-    try:
-        parameters = inspect.signature(function, eval_str=True).parameters.values()
-    except NameError as error:
-        raise TypeError(
-            f"cannot resolve the annotations of the handler {name}: {error};"
-            " define or import the type at module level, before the handler"
-        ) from None
+    parameters = resolved_signature(function, name).parameters.values()
     positional: list[Source] = []
     named: dict[str, Source] = {}
     for parameter in parameters:
@@ -59,6 +84,7 @@ def bind(function: Callable[..., object], name: str) -> Source:
             f"several parameters of {name} would receive the event:"
             " annotate the others with the type of the payload or the client"
         )
+    _warn_of_wrong_values(list(parameters), name)
     if positional == [_event] and not named:
         return lambda event, _db: function(event)
     if len(positional) == 1 and not named:
@@ -68,6 +94,54 @@ def bind(function: Callable[..., object], name: str) -> Source:
         *[source(event, db) for source in positional],
         **{key: source(event, db) for key, source in named.items()},
     )
+
+
+def _warn_of_wrong_values(parameters: list[inspect.Parameter], name: str) -> None:
+    """Warn of a handler that seems to expect a job's arguments, as other job libraries pass them."""
+    typed = [
+        one
+        for one in parameters
+        if one.annotation not in _NOT_PAYLOADS
+        and one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}
+    ]
+    served = [one for one in typed if one.default is one.empty]
+    kinds = [one.annotation for one in served]
+    # The raw payload beside the decoded one is deliberate, and so are two different models.
+    if sum(kind in _SCALARS for kind in kinds) > 1 or any(kinds.count(one) > 1 for one in kinds):
+        problem = f"each of {', '.join(one.name for one in served)} gets the whole payload"
+    elif typed and all(
+        one.default is not one.empty or one.annotation in (Client, SyncClient) for one in parameters
+    ):
+        problem = f"{typed[0].name} has a default, so it never gets the payload"
+    else:
+        return
+    log.warning(
+        "in the handler %s, %s: take one dataclass without a default, or use chronosdb.tasks",
+        name,
+        problem,
+    )
+
+
+def _text_decoder(name: str, where: str) -> Decode:
+    """Return the decoder of a `str` parameter. It warns once of JSON that was meant to be decoded."""
+    checks_left = _TEXT_CHECKS
+
+    def decode(payload: bytes) -> str:
+        nonlocal checks_left
+        if checks_left and payload.startswith((b'"', b"{")):
+            checks_left -= 1
+            with suppress(msgspec.DecodeError, ValueError, RecursionError):
+                value = _decode_json(payload)
+                if isinstance(value, str) or name in value:
+                    checks_left = 0
+                    log.warning(
+                        "%s gets the payload's text, with the quotes and braces of its JSON: publish"
+                        " plain text, take a dataclass, or use chronosdb.tasks",
+                        where,
+                    )
+        return payload.decode()
+
+    return decode
 
 
 def _event(event: object, _db: object) -> object:
@@ -90,7 +164,7 @@ def _source(parameter: inspect.Parameter, where: str, asynchronous: bool) -> Sou
             f"{where} cannot be a {kind.__name__}: `{'async def' if asynchronous else 'def'}`"
             f" handlers receive a {delivery.__name__} and a {client.__name__}"
         )
-    decode = decoder(kind, where)
+    decode = _text_decoder(parameter.name, where) if kind is str else decoder(kind, where)
     label = kind.__name__ if isinstance(kind, type) else str(kind)
 
     def payload(event: Delivery, _db: object) -> object:

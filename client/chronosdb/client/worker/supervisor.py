@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, closing, nullcontext
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, closing, nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
@@ -39,6 +39,10 @@ from chronosdb.wire.errors import ChronosError
 _NACK_S: Final = 2.0
 #: After the grace period, the last acks and releases get this long to reach a node.
 _LEAVE_S: Final = 1.0
+#: A suspended handler tries again after pauses between these, and says so this often.
+_FIRST_PAUSE_S: Final = 1.0
+_LONGEST_PAUSE_S: Final = 10.0
+_REMINDER_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +61,28 @@ class WorkerStatus:
     timeout_s: float = 0.0
     #: In a cluster, the topic and number of each partition to whose leader it cannot connect.
     unreachable: tuple[tuple[str, int], ...] = ()
+    #: Under `Worker.running`, the handlers that cannot go on for now, and will join again.
+    suspended: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class _Member:
+    """One handler in its group."""
+
+    handler: Handler
+    #: Closing this leaves the group.
+    membership: AsyncExitStack
+    subscription: Subscription
+    #: Its tasks that still take events, and the scopes of those that serve its subscription.
+    slots: int = 0
+    timers: list[anyio.CancelScope] = field(default_factory=list)
+    #: Why it is suspended.
+    error: ChronosError | WorkerStuck | None = None
+
+    async def run_timer(self, timer: Callable[[], Awaitable[None]]) -> None:
+        with anyio.CancelScope() as scope:
+            self.timers.append(scope)
+            await timer()
 
 
 class Supervisor:
@@ -64,6 +90,9 @@ class Supervisor:
 
     To *drain* is to take no more events and let the running calls finish. Calls that are still
     running after the grace period are cancelled, and their events are released.
+
+    An error that ends a handler drains the worker. With `suspends`, that handler only leaves its
+    group until it can go on, because nobody would restart the process.
     """
 
     def __init__(
@@ -76,13 +105,16 @@ class Supervisor:
         *,
         concurrency: int | None,
         task_per_call: bool,
+        suspends: bool,
     ) -> None:
+        self._suspends = suspends
         self._task_per_call = task_per_call
         self._turns = None if concurrency is None else Turns(concurrency, db._seams.gather_s)  # noqa: SLF001
         self._events_left = max_events
         self._on_call = on_call
         self._consumers: list[Consumer] = []
         self._timeout_s = 0.0
+        self._lowest = 0
         self._topics: list[str] = []
         self._db = db
         self._middleware = middleware
@@ -106,14 +138,14 @@ class Supervisor:
         self._scope = anyio.CancelScope()
         #: Encloses joining and leaving the groups as well, which can hang if no node answers.
         self._outer_scope = anyio.CancelScope()
-        self._subscriptions: list[Subscription] = []
+        self._members: list[_Member] = []
         self._error: ChronosError | WorkerStuck | None = None
 
     def stop(self, grace_s: float | None = None) -> None:
         """Begin to drain, or shorten the grace period. Safe in any thread or signal handler."""
         self._is_stop_requested = True
-        for subscription in self._subscriptions:
-            subscription.close()
+        for member in self._members:
+            member.subscription.close()
         self._schedule(lambda: self._drain(self._grace_s if grace_s is None else grace_s))
 
     def status(self) -> WorkerStatus:
@@ -121,11 +153,13 @@ class Supervisor:
         ready = bool(self._consumers)
         consumers = self._consumers
         stuck = any(consumer.stuck for consumer in consumers)
-        receiving = all(subscription.connected for subscription in self._subscriptions)
-        healthy = ready and not stuck and (receiving or any(one.busy for one in consumers))
+        receiving = all(one.subscription.connected for one in self._members)
+        suspended = tuple(one.handler.name for one in self._members if one.error)
+        works = receiving or any(one.busy for one in consumers)
+        healthy = ready and works and not (stuck or suspended)
         lost = sum(consumer.lost_threads for consumer in consumers)
         unreachable = self._db._cluster.unreachable(self._topics)  # noqa: SLF001 - not public
-        return WorkerStatus(ready, healthy, stuck, lost, self._timeout_s, unreachable)
+        return WorkerStatus(ready, healthy, stuck, lost, self._timeout_s, unreachable, suspended)
 
     async def run(self, handlers: Sequence[Handler], busy_wait_s: float | None = None) -> None:
         """Run the handlers until drained; raise the error of a subscription that failed."""
@@ -136,8 +170,8 @@ class Supervisor:
             await self._run_with_startup_retry(handlers, StartupRetry(self._now, busy_wait_s))
         if self._outer_scope.cancelled_caught:
             log.warning("no node answered in the shutdown grace: events may be delivered again")
-        if self._error is not None:
-            raise self._error
+        for error in filter(None, [self._error, *(one.error for one in self._members)]):
+            raise error
         if not (self._is_stop_requested or self._stopping.is_set()):
             raise RuntimeError(
                 "the worker has ended because other code cancelled one of its tasks:"
@@ -160,55 +194,25 @@ class Supervisor:
                 log.warning("waiting to start: %r", str(error))
             else:
                 return
-            self._subscriptions = []
+            self._members = []
             with anyio.move_on_after(delay_s):
                 await self._stopping.wait()
                 return
 
     async def _join_and_consume(self, handlers: Sequence[Handler]) -> None:
         """Join each handler's group, consume until the worker has drained, and leave the groups."""
-        lowest = min(handler.priority for handler in handlers)
+        self._lowest = min(handler.priority for handler in handlers)
         async with AsyncExitStack() as stack:
             for handler in handlers:
-                if handler.group_rate is not None:
-                    await self._db._create_group(  # noqa: SLF001 - not public
-                        handler.topic,
-                        handler.group,
-                        handler.mode,
-                        handler.start,
-                        handler.group_rate,
-                    )
-                consume = partial(
-                    self._db.consume,
-                    handler.topic,
-                    group=handler.group,
-                    credits=handler.credits,
-                    start=handler.start,
-                    max_runtime=handler.timeout_s + self._margin_s,
-                    buffer_bytes=handler.buffer_bytes,
-                    # The next call can hold the GIL before the previous call's ack is written, so
-                    # allow for the length of two calls.
-                    max_stall=2 * (handler.timeout_s + self._margin_s),
-                    # A handler of higher priority needs its next events in the buffer already.
-                    # Otherwise other handlers would take its turns while it waits for them.
-                    slots=handler.concurrency * (2 if handler.priority > lowest else 1),
-                )
-                subscription = join_group(
-                    consume,
-                    self._db.group,
-                    handler.topic,
-                    handler.group,
-                    handler.mode,
-                    if_new="shared",
-                )
-                self._subscriptions.append(await stack.enter_async_context(subscription))
+                own = await stack.enter_async_context(AsyncExitStack())
+                self._members.append(_Member(handler, own, await self._join(handler, own)))
                 log.info("%s handles %s in group %s", handler.name, handler.topic, handler.group)
                 if not handler.threaded and not all(map(is_async, self._middleware)):
                     log.warning("`def` middleware skips the `async def` handler %s", handler.name)
             self.ready.set()
             if not self._stopping.is_set():
                 with self._scope:
-                    await self._consume(handlers)
+                    await self._consume()
                 self._consumers.clear()
                 if self._scope.cancelled_caught:
                     log.warning("the shutdown grace is over: unfinished events were released")
@@ -216,7 +220,31 @@ class Supervisor:
                 # earliest.
                 self._outer_scope.deadline = max(self._scope.deadline, self._now()) + _LEAVE_S
 
-    async def _consume(self, handlers: Sequence[Handler]) -> None:
+    async def _join(self, handler: Handler, membership: AsyncExitStack) -> Subscription:
+        """Join a handler's group until `membership` is closed."""
+        where = handler.topic, handler.group
+        if handler.group_rate is not None:
+            create = self._db._create_group  # noqa: SLF001 - not public
+            await create(*where, handler.mode, handler.start, handler.group_rate)
+        consume = partial(
+            self._db.consume,
+            handler.topic,
+            group=handler.group,
+            credits=handler.credits,
+            start=handler.start,
+            max_runtime=handler.timeout_s + self._margin_s,
+            buffer_bytes=handler.buffer_bytes,
+            # The next call can hold the GIL before the previous call's ack is written, so allow for
+            # the length of two calls.
+            max_stall=2 * (handler.timeout_s + self._margin_s),
+            # A handler of higher priority needs its next events in the buffer already. Otherwise
+            # other handlers would take its turns while it waits for them.
+            slots=handler.concurrency * (2 if handler.priority > self._lowest else 1),
+        )
+        joining = join_group(consume, self._db.group, *where, handler.mode, if_new="shared")
+        return await membership.enter_async_context(joining)
+
+    async def _consume(self) -> None:
         """Start each handler's tasks and its timeout timer, and wait until all tasks have ended."""
         async with (
             open_portal() as portal,
@@ -224,40 +252,54 @@ class Supervisor:
             anyio.create_task_group() as tasks,
         ):
             shared = self._turns and Demand(self._turns)
-            for handler, subscription in zip(handlers, self._subscriptions, strict=True):
+            if shared:
+                timers.start_soon(shared.run)
+
+            def start(member: _Member, consumer: Consumer) -> None:
+                handler = member.handler
+                subscription = member.subscription
                 settlement_of(subscription).supervised = True
-                lane = (
-                    None if self._turns is None else HandlerLane(self._turns, handler, subscription)
-                )
+                turns = self._turns
+                lane = None if turns is None else HandlerLane(turns, handler, subscription)
                 events = Intake(lane or subscription, handler.rate, self._stopping)
                 demand = shared or Demand(None)
                 demand.add(handler, subscription, events, lane)
-                if not shared or handler is handlers[0]:
-                    timers.start_soon(demand.run)
+                if not shared:
+                    timers.start_soon(member.run_timer, demand.run)
+                timers.start_soon(member.run_timer, partial(consumer.enforce_stops, subscription))
+
+                async def serve() -> None:
+                    await self._serve(member, consumer, events, lane, partial(Bridge, portal))
+                    member.slots -= 1
+                    if member.error is not None and not member.slots:
+                        demand.remove(handler)
+                        if await self._rejoin(member, consumer):
+                            start(member, consumer)
+
+                member.slots = handler.concurrency
+                for _ in range(handler.concurrency):
+                    tasks.start_soon(serve)
+
+            for member in self._members:
                 on_start = None if self._events_left is None else self._count_event
                 consumer = Consumer(
-                    handler, self._db, on_start, self._on_call, margin_s=self._margin_s
+                    member.handler, self._db, on_start, self._on_call, margin_s=self._margin_s
                 )
                 self._consumers.append(consumer)
-                self._timeout_s = max(self._timeout_s, handler.timeout_s)
+                self._timeout_s = max(self._timeout_s, member.handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
-                timers.start_soon(consumer.enforce_stops, subscription)
-                new_bridge = partial(Bridge, portal)
-                for _ in range(handler.concurrency):
-                    tasks.start_soon(self._serve, handler, consumer, events, lane, new_bridge)
+                start(member, consumer)
 
     async def _serve(
         self,
-        handler: Handler,
+        member: _Member,
         consumer: Consumer,
         events: Intake,
         lane: HandlerLane | None,
         new_bridge: Callable[[], Bridge],
     ) -> None:
-        """Run one task of a handler.
-
-        After a fatal error, drain the worker; `run` then raises it.
-        """
+        """Run one task of a handler. After a fatal error, suspend the handler or drain the worker."""
+        handler = member.handler
         arguments = handler, self._middleware, self._db, new_bridge
         try:
             with nullcontext(events) if lane is None else closing(Seat(lane, events)) as own:
@@ -268,10 +310,42 @@ class Supervisor:
                 else:
                     await consumer.serve(own, partial(Slot, *arguments))
         except (ChronosError, WorkerStuck) as error:
-            if self._error is None:
+            if self._suspends:
+                member.error = member.error or error
+                member.subscription.close()
+            elif self._error is None:
                 self._error = error
                 log.error("the worker cannot go on: %r", str(error))
                 self._drain(self._grace_s)
+
+    async def _rejoin(self, member: _Member, consumer: Consumer) -> bool:
+        """Leave a group, and join it again once the handler can go on. Return False at a stop."""
+        handler = member.handler
+        while member.timers:
+            member.timers.pop().cancel()
+        with suppress(ChronosError):
+            await member.membership.aclose()
+        pause_s = _FIRST_PAUSE_S
+        remind_s = -math.inf
+        while not self._stopping.is_set():
+            if self._now() >= remind_s:
+                remind_s = self._now() + _REMINDER_S
+                log.error("%s is suspended until it can go on: %r", handler.name, str(member.error))
+            with anyio.move_on_after(pause_s):
+                await self._stopping.wait()
+                break
+            pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
+            if consumer.lost_threads > handler.max_lost_threads:
+                continue
+            try:
+                member.subscription = await self._join(handler, member.membership)
+            except ChronosError as error:
+                member.error = error
+            else:
+                member.error = None
+                log.warning("%s handles %s again", handler.name, handler.topic)
+                return not self._is_stop_requested
+        return False
 
     def _count_event(self) -> None:
         """Count a call towards `max_events`, and begin to drain when the limit is reached."""
@@ -293,5 +367,5 @@ class Supervisor:
         self._scope.deadline = min(self._scope.deadline, self._now() + grace_s)
         if not self._consumers:
             self._outer_scope.deadline = self._scope.deadline + _LEAVE_S
-        for subscription in self._subscriptions:
-            subscription.close()
+        for member in self._members:
+            member.subscription.close()

@@ -170,7 +170,8 @@ class Worker:
             if key in self._handlers:
                 raise InvalidArgument(
                     f"{self._handlers[key].name} already handles topic {topic!r} in group"
-                    f" {group!r}: give each handler of a topic its own group"
+                    f" {group!r}: give another kind of job its own topic; a handler in a further group"
+                    " would get every event of this one"
                 )
             name = getattr(function, "__name__", f"{topic}/{group}")
             self._handlers[key] = Handler(
@@ -246,8 +247,10 @@ class Worker:
     ) -> AsyncIterator[None]:
         """Handle events in the background during an `async with` block, and drain at its end.
 
-        The block starts once all groups are joined. The errors of `run` are raised on entry or
-        exit. No signal handler is installed. `busy_wait` is as for `run`.
+        The block starts once all groups are joined, or raises the errors of `run`. Later, such an
+        error only suspends its handler, which joins again when it can. If it still cannot at the
+        end of the block, the error is raised then. No signal handler is installed. `busy_wait` is
+        as for `run`.
         """
         wait_s = None if busy_wait is None else _seconds("busy_wait", busy_wait)
         errors: list[Exception] = []
@@ -261,7 +264,7 @@ class Worker:
             supervisor.ready.set()
             finished.set()
 
-        with self._supervised(db) as supervisor:
+        with self._supervised(db, suspends=True) as supervisor:
             async with self._lifespan(db), background_tasks() as tasks:
                 tasks.start_soon(run)
                 await supervisor.ready.wait()
@@ -291,6 +294,8 @@ class Worker:
         db: object,
         max_events: int | None = None,
         on_call: Callable[[CallReport], None] | None = None,
+        *,
+        suspends: bool = False,
     ) -> Iterator[Supervisor]:
         """Create the supervisor of one run, and let `stop` and `status` find it meanwhile."""
         if not isinstance(db, Client):
@@ -308,6 +313,7 @@ class Worker:
             on_call,
             concurrency=self._concurrency,
             task_per_call=self._task_per_call,
+            suspends=suspends,
         )
         self._supervisors.append(supervisor)
         try:

@@ -1,0 +1,132 @@
+"""A handler that would get a wrong value is warned of, and one that cannot go on joins again."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+
+import pytest
+import trio
+
+from chronosdb.client import AuthError, Client, Delivery, Event, InvalidArgument, Worker
+from tests.client.worker.support import worker_of
+from tests.support.secured import secured_broker, token_of
+
+
+@dataclass
+class Mail:
+    to: str
+
+
+async def two_texts(to: str, subject: str): ...
+async def text_and_number(to: str, days: int): ...
+async def only_a_default(db: Client, days: int = 30): ...
+async def model_and_raw(mail: Mail, raw: bytes): ...
+async def model_and_default(mail: Mail, days: int = 30): ...
+async def event_and_default(event: Delivery, days: int = 30): ...
+
+
+@pytest.mark.parametrize(
+    ("function", "warning"),
+    [
+        (two_texts, "each of to, subject gets the whole payload"),
+        (text_and_number, "each of to, days gets the whole payload"),
+        (only_a_default, "days has a default"),
+        (model_and_raw, None),
+        (model_and_default, None),
+        (event_and_default, None),
+    ],
+)
+def test_a_parameter_without_its_own_value_is_warned_of(caplog, function, warning):
+    worker_of(function)
+    assert [warning in one for one in caplog.messages] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("payload", "warnings"),
+    [('"ann"', 1), ('{"to": "ann"}', 1), ("ann", 0), ('"Yes," said "Ann"', 0), ('{"a": 1}', 0)],
+)
+async def test_json_in_a_text_parameter_is_warned_of_once(db, caplog, payload, warnings):
+    got = []
+
+    async def send(to: str):
+        got.append(to)
+
+    await db.publish_many("t", [Event(payload=payload.encode())] * 2)
+    await worker_of(send).run(db, max_events=2, signals=False)
+    assert got == [payload] * 2
+    assert caplog.text.count("gets the payload's text") == warnings
+
+
+async def test_three_errors_name_their_remedies(db):
+    with pytest.raises(InvalidArgument, match="its own topic"):
+        worker_of(model_and_raw).handler("t", group="g")(model_and_default)
+    with pytest.raises(InvalidArgument, match="raise backoff_max_ms"):
+        await db.create_topic("u", backoff_ms="5m")
+    with pytest.raises(Exception, match="exist_ok"):
+        await db.create_topic("t", 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limit", [None, 2])
+async def test_hung_threads_suspend_only_their_handler(db, limit):
+    worker = Worker(concurrency=limit)
+    unblock = threading.Event()
+    handled = []
+
+    @worker.handler("t", group="g", timeout=0.1, max_lost_threads=0)
+    def hang(text: str):
+        unblock.wait(30)
+        handled.append(text)
+
+    @worker.handler("u", group="g")
+    async def other(text: str):
+        handled.append(text)
+
+    await db.create_topic("u")
+    async with worker.running(db):
+        await db.publish("t", "first")
+        await trio.sleep(1)
+        await db.publish("u", "other")
+        await db.publish("t", "second")
+        await trio.sleep(1)
+        assert worker.status().suspended == ("hang",)
+        assert not worker.status().healthy
+        assert handled == ["other"]
+        unblock.set()
+        await trio.sleep(30)
+        assert worker.status().healthy
+    assert "second" in handled
+
+
+async def test_a_handler_joins_again_once_its_grant_is_back(clock):
+    handled = []
+
+    async def handle(text: str):
+        handled.append(text)
+
+    worker = worker_of(handle)
+    async with secured_broker(clock) as (node, admin):
+        token = await token_of(admin, "ann", "consume:t")
+        async with node.library(token=token) as db, worker.running(db):
+            await admin.auth.revoke("ann", "consume:t")
+            await trio.sleep(20)
+            assert worker.status().suspended == ("handle",)
+            await admin.auth.grant("ann", "consume:t")
+            await admin.publish("t", "a")
+            await trio.sleep(20)
+    assert handled == ["a"]
+
+
+async def test_an_error_that_lasts_is_raised_at_the_end(clock):
+    async def revoked(db, admin):
+        async with worker_of(model_and_raw).running(db):
+            await admin.auth.revoke("ann", "consume:t")
+            await trio.sleep(20)
+
+    async with (
+        secured_broker(clock) as (node, admin),
+        node.library(token=await token_of(admin, "ann", "consume:t")) as db,
+    ):
+        with pytest.raises(AuthError):
+            await revoked(db, admin)
