@@ -14,12 +14,12 @@ import threading
 import time
 import traceback
 import warnings
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import replace
 from importlib.metadata import version
-from typing import Any, Final, Self, final
+from typing import Any, Final, Self, TypeAlias, final
 
 import trio
 from typing_extensions import override
@@ -32,6 +32,9 @@ from chronosdb.testing.deliveries import Delivered, DeliveryRecorder
 from chronosdb.testing.loopback import BridgedNetwork
 from chronosdb.testing.machine import Machine
 from chronosdb.wire.event import Time
+
+#: A topic's name, several names, or "*" for all topics.
+Topics: TypeAlias = str | Collection[str]
 
 _HOST: Final = "127.0.0.1"
 _PATIENCE_S: Final = 30.0
@@ -116,18 +119,19 @@ class LocalNode:
         minutes: float = 0,
         seconds: float = 0,
         ms: float = 0,
-        wait_for: str | None = None,
+        wait_for: Topics | None = None,
     ) -> None:
         """Move the clock ahead by a duration, firing each event on time. See `advance_to`."""
         now_ms = self.now_ms
         when_ms = now_ms + span_ms(days, hours, minutes, seconds, ms)
         self._advance(time_ahead(when_ms, now_ms), wait_for)
 
-    def advance_to(self, when: Time, *, wait_for: str | None = None) -> None:
+    def advance_to(self, when: Time, *, wait_for: Topics | None = None) -> None:
         """Move the clock to `when`, and return once the events that came due are sent.
 
-        If `wait_for` names a topic, the clock stops at each deadline until that topic is handled, so
-        that its handlers run at their events' times. Other handlers keep their leases.
+        `wait_for` names a topic or several, or is "*" for all that have groups. The clock then stops
+        at each deadline until those are handled, so that their handlers run at their events' times.
+        Other handlers keep their leases.
 
         Raises:
             ValueError: `when` is in the past.
@@ -136,17 +140,18 @@ class LocalNode:
         """
         self._advance(time_ahead(when, self.now_ms), wait_for)
 
-    def wait_until_handled(self, topic: str, timeout: float = _PATIENCE_S) -> None:
+    def wait_until_handled(self, topic: Topics = "*", timeout: float = _PATIENCE_S) -> None:
         """Wait until `topic` has a group, and its groups have nothing left to do for now.
 
         Each due event is then acked, dead, or waiting for a retry that `advance` would bring.
+        `topic` may also name several topics, or all, as `wait_for` does.
 
         Raises:
             TimeoutError: that takes over `timeout` seconds. The message names the groups.
         """
         self._call(lambda: self._until_handled(topic, timeout))
 
-    def _advance(self, when_ms: int, wait_for: str | None) -> None:
+    def _advance(self, when_ms: int, wait_for: Topics | None) -> None:
         if self._traveller is None:
             self._begin_travel()
         if (found := version("time-machine")).startswith(("1.", "2.")) and _is_asyncio_running():
@@ -206,7 +211,7 @@ class LocalNode:
         if failure is not None:
             raise failure
 
-    async def _advance_to(self, when_ms: int, wait_for: str | None) -> None:
+    async def _advance_to(self, when_ms: int, wait_for: Topics | None) -> None:
         clock = self._machine.clock
         while True:
             await self._machine.settle()
@@ -220,17 +225,21 @@ class LocalNode:
             clock.skipped_ms += stop_ms - now_ms
             clock.wake()
 
-    async def _until_handled(self, topic: str, timeout_s: float) -> None:
+    async def _until_handled(self, topics: Topics, timeout_s: float) -> None:
+        names = [topics] if isinstance(topics, str) else list(topics)
         with trio.move_on_after(timeout_s):
-            while self._unfinished(topic):
-                await trio.sleep(_POLL_S)
+            while True:
+                was_handled = not self._unfinished(names)
+                # An ack's commit can fire further events, in a transaction or as a dead letter.
                 await self._machine.settle()
-        if unfinished := self._unfinished(topic):
+                if was_handled and not self._unfinished(names):
+                    return
+                await trio.sleep(_POLL_S)
+        if unfinished := self._unfinished(names):
             raise TimeoutError(
-                f"after {timeout_s:g} s, topic {topic!r} {unfinished}. Is its worker running? If"
-                " that is on the caller's own event loop, call this through `asyncio.to_thread`"
+                f"after {timeout_s:g} s, {unfinished}. Is its worker running? If that is on the"
+                " caller's own event loop, call this through `asyncio.to_thread`"
             )
-        await self._machine.settle()
 
     def _keep_leases(self, when_ms: int) -> None:
         """Let the present leases last beyond `when_ms`, because handlers work in real time."""
@@ -242,14 +251,16 @@ class LocalNode:
                     for start, stop, lease in queue.next_leases(0, sys.maxsize):
                         queue.extend(start, stop, lease.member, lease.attempt, until_ms)
 
-    def _unfinished(self, topic: str) -> str:
-        """Say why `topic` does not count as handled; "" if it does."""
-        partitions = [one for one in self._machine.partitions() if one.id.topic == topic]
-        groups = [(one, name) for one in partitions for name in one.groups]
-        busy = (
-            f"has due events for group {name!r}" for one, name in groups if _has_work(one, name)
-        )
-        return next(busy, "") if groups else "has no group, or does not exist"
+    def _unfinished(self, topics: list[str]) -> str:
+        """Say why one of `topics` does not count as handled; "" if all do."""
+        groups = [(one, name) for one in self._machine.partitions() for name in one.groups]
+        for topic in topics:
+            if not (own := [(one, name) for one, name in groups if topic in {"*", one.id.topic}]):
+                return f"topic {topic!r} has no group, or does not exist"
+            for partition, name in own:
+                if _has_work(partition, name):
+                    return f"topic {partition.id.topic!r} has due events for group {name!r}"
+        return ""
 
 
 def _has_work(partition: Partition, group: str) -> bool:

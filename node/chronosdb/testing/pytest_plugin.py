@@ -5,7 +5,7 @@ Every pytest run loads this plugin, so it imports the broker only when a fixture
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
 
@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from chronosdb.testing.local_node import LocalNode
 
 FIXTURE: Final = "chronos_broker"
+MARKER: Final = "chronos_raise_errors"
 _PORT: Final = pytest.StashKey[int]()
+_STACK: Final = pytest.StashKey[ExitStack]()
+_ERRORS: Final = pytest.StashKey[list[Exception]]()
 
 
 def run_in_virtual_time(
@@ -26,6 +29,41 @@ def run_in_virtual_time(
 ) -> object:
     """Run a pytest-trio test, with an autojumping clock unless the test provides its own."""
     return trio.run(test, clock=clock or MockClock(autojump_threshold=0), **options)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Register the marker."""
+    config.addinivalue_line(
+        "markers", f"{MARKER}: fail the test with the exception of a ChronosDB task or handler"
+    )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Begin to record the errors of a marked test, before a fixture can start a worker."""
+    if item.get_closest_marker(MARKER) is not None:
+        from chronosdb.testing.errors import recorded_errors  # noqa: PLC0415 - see the docstring
+
+        stack = item.stash[_STACK] = ExitStack()
+        item.stash[_ERRORS] = stack.enter_context(recorded_errors())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail a marked test with the first error."""
+    if _ERRORS not in item.stash:
+        return (yield)
+    from chronosdb.testing.errors import raising_first  # noqa: PLC0415 - as above
+
+    with raising_first(item.stash[_ERRORS]):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
+    """Stop recording."""
+    with item.stash.get(_STACK, ExitStack()):
+        return (yield)
 
 
 def pytest_collection_modifyitems(items: Sequence[pytest.Item]) -> None:
@@ -41,6 +79,12 @@ async def chronos_broker() -> AsyncIterator[Broker]:
     """Provide a fresh, running broker in virtual time. Requires pytest-trio."""
     from chronosdb.testing.broker import Broker  # noqa: PLC0415 - see the docstring of this file
 
+    if not trio.lowlevel.in_trio_task():
+        pytest.fail(
+            "chronos_broker runs on trio, but another plugin has taken this test, as pytest-asyncio"
+            " does in its mode `auto`: use the fixture chronos_node, or set asyncio_mode = strict",
+            pytrace=False,
+        )
     async with Broker() as broker:
         yield broker
 
