@@ -1,9 +1,9 @@
-"""The token and TLS settings with which commands connect."""
+"""The token and TLS settings with which commands and tasks connect."""
 
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +25,15 @@ class Credentials:
     tls_ca: str = ""
     tls_client_cert: str = ""
     tls_client_key: str = ""
+
+    @classmethod
+    def from_environment(cls) -> Credentials:
+        """Return the values of the variables, such as CHRONOS_TLS_CA, that stand for the options."""
+        values: dict[str, Any] = {
+            one.name: os.environ.get(f"CHRONOS_{one.name.upper()}", "") for one in fields(cls)
+        }
+        is_off = values["tls"].strip().lower() in {"", "0", "false", "f", "no", "n", "off"}
+        return cls(**values | {"tls": not is_off})
 
     @property
     def uses_tls(self) -> bool:

@@ -16,8 +16,16 @@ your code blocks. The client, its subscriptions and its deliveries are thread-sa
 
 from __future__ import annotations
 
-from chronosdb.client.sync.client import SyncClient, connect
+from chronosdb.client.sync.client import SyncClient, connect, for_threads
 from chronosdb.client.sync.consuming import SyncBatch, SyncDelivery, SyncSubscription
 from chronosdb.client.sync.tail import SyncTail
 
-__all__ = ["SyncBatch", "SyncClient", "SyncDelivery", "SyncSubscription", "SyncTail", "connect"]
+__all__ = [
+    "SyncBatch",
+    "SyncClient",
+    "SyncDelivery",
+    "SyncSubscription",
+    "SyncTail",
+    "connect",
+    "for_threads",
+]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from functools import partial
 from typing import NamedTuple, Self
 
@@ -30,6 +30,7 @@ from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.client_thread import ClientThread, Connect
 from chronosdb.client.sync.consuming import SyncSubscription
 from chronosdb.client.sync.direct import DirectPublisher
+from chronosdb.client.sync.portal import open_portal
 from chronosdb.client.sync.tail import SyncTail
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
@@ -75,6 +76,13 @@ def connect(
         ),
         lazy=lazy,
     )
+
+
+@asynccontextmanager
+async def for_threads(db: Client) -> AsyncIterator[SyncClient]:
+    """Yield a blocking client through which other threads use `db` during the block."""
+    async with open_portal() as portal:
+        yield SyncClient(Bridge(portal), db)
 
 
 class SyncDeadLetters(SyncWrapper[DeadLetters]):

@@ -15,6 +15,19 @@ from chronosdb.client.cli.worker.process import Options, WorkerProcess
 @click.command(cls=Command)
 @click.argument("target", metavar="MODULE:NAME")
 @click.option(
+    "--task",
+    "tasks",
+    multiple=True,
+    metavar="NAME",
+    help="Of a Tasks, run only this task. Repeatable.",
+)
+@click.option(
+    "--concurrency",
+    type=click.IntRange(1, 10_000),
+    metavar="N",
+    help="Of a Tasks, run at most N jobs at once in each process.",
+)
+@click.option(
     "--grace",
     "grace_s",
     type=Seconds(0, 86_400),
@@ -64,9 +77,10 @@ from chronosdb.client.cli.worker.process import Options, WorkerProcess
 )
 @pass_app
 def worker(app: App, /, *, processes: int, http: str | None, reload: bool, **options: Any) -> None:
-    """Run the handlers of a Python Worker.
+    """Run a Python application's tasks or handlers.
 
-    For `worker = Worker()` in ./app.py, run `chronos worker app:worker`.
+    For `jobs = Tasks("shop")` in ./app.py, run `chronos worker app:jobs`. For `worker = Worker()`,
+    run `chronos worker app:worker`.
 
     SIGTERM or Ctrl-C lets running handlers finish and exits with 0. At the end of the shutdown
     grace (--grace) or on a second signal, unfinished events return to their group without counting

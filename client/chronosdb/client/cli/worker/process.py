@@ -10,10 +10,10 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol, runtime_checkable
 
 import anyio
 import click
@@ -50,6 +50,16 @@ class Options:
     log_level: str
     wait_s: float
     max_events: int | None
+    tasks: tuple[str, ...] = ()
+    concurrency: int | None = None
+
+
+@runtime_checkable
+class _Tasks(Protocol):
+    """A `chronosdb.tasks.Tasks`, which is a layer above this package."""
+
+    def task(self) -> object: ...
+    def worker(self, only: Iterable[str], *, concurrency: int | None) -> Worker: ...
 
 
 class WorkerProcess:
@@ -59,7 +69,7 @@ class WorkerProcess:
         self._app = app
         self._options = options
         stderr_handler()  # From now on, reporting an error cannot block.
-        self._worker = _load(options.target)
+        self._worker = _load(options)
         configure_logging(app, options)
         #: 1 after a request to drain, and 2 after one to end the grace period.
         self._urgency = 0
@@ -148,7 +158,8 @@ def configure_logging(app: App, options: Options) -> None:
     logging.basicConfig(level=options.log_level.upper(), handlers=[handler])
 
 
-def _load(target: str) -> Worker:
+def _load(options: Options) -> Worker:
+    target = options.target
     module, _, name = target.partition(":")
     if module.endswith(".py") or not all(map(str.isidentifier, module.split("."))):
         raise click.UsageError(
@@ -167,8 +178,14 @@ def _load(target: str) -> Worker:
     name = name or "worker"
     for part in name.split("."):
         found = getattr(found, part, None)
+    if isinstance(found, _Tasks):
+        return found.worker(options.tasks, concurrency=options.concurrency)
     if not isinstance(found, Worker):
-        raise click.UsageError(f"{module} has no Worker named {name!r}; add `{name} = Worker()`")
+        raise click.UsageError(
+            f"{module} has no Worker named {name!r}; add `{name} = Worker()`, or name its Tasks"
+        )
+    if options.tasks or options.concurrency:
+        raise click.UsageError(f"--task and --concurrency need a Tasks, and {target} is a Worker")
     return found
 
 

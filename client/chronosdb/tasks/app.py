@@ -1,0 +1,175 @@
+"""`Tasks`: an application's tasks, and the worker that runs them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from functools import partial
+from typing import Any, Final, ParamSpec, Protocol, TypeVar, Unpack, overload
+
+from chronosdb.client import Client, InvalidArgument, Worker, connect, shared_threads, sync
+from chronosdb.common.arguments import check_name
+from chronosdb.tasks.calls import hook_handler, job_handler
+from chronosdb.tasks.declaring import declare
+from chronosdb.tasks.links import Links, connect_arguments
+from chronosdb.tasks.options import GROUP, Declaration, TaskOptions, check_names
+from chronosdb.tasks.task import Task
+from chronosdb.wire.event import Duration
+from chronosdb.wire.letters import SUFFIX
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_CONCURRENCY: Final = 8
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> Task[P, R, Coroutine[Any, Any, R]]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R, R]: ...
+
+
+class Tasks:
+    """The tasks of one application.
+
+    Args:
+        name: The first part of the names of its topics.
+        concurrency: The most jobs that a process runs at once, of all tasks together.
+        grace, lifespan: As for `Worker`. Only a process that runs jobs enters `lifespan`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        concurrency: int | None = None,
+        grace: Duration = 25.0,
+        lifespan: Callable[[Client], AbstractAsyncContextManager[object]] = nullcontext,
+    ) -> None:
+        self.name = check_name("topic", name)
+        self._concurrency = concurrency
+        self._grace = grace
+        self._lifespan = lifespan
+        self._tasks: dict[str, Task[..., Any]] = {}
+        self._links = Links()
+        self._workers = 0
+
+    @overload
+    def task(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> Task[P, R, Coroutine[Any, Any, R]]: ...
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, R, R]: ...
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> _Decorator: ...
+    def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Register an `async def` or a `def` function as a task. See `TaskOptions`.
+
+        Raises:
+            TypeError: JSON cannot carry one of its parameters, or its result.
+            InvalidArgument: an option is invalid, or another task has the name.
+        """
+        check_names("a task", options, TaskOptions)
+        if function is None:
+            return partial(self.task, **options)
+        if not callable(function):
+            raise TypeError(f"options need their names, as in task(name={function!r})")
+        name = options.get("name") or getattr(function, "__name__", "")
+        topic = check_name("topic", f"{self.name}.{name}")
+        if not name or name in self._tasks or topic.endswith(SUFFIX):
+            raise InvalidArgument(f"the name {name!r} is taken: give the task another with name=")
+        if self._workers:
+            raise RuntimeError(f"{name} would not run: import all tasks before the worker starts")
+        task: Task[..., Any] = Task(function, self._links, Declaration.of(topic, name, options))
+        if "cron" in options and task.signature.required:
+            raise TypeError(f"a cron job has no arguments: give those of {name} defaults")
+        _add_handlers(Worker(concurrency=1), task)  # This checks the handler's options.
+        self._tasks[name] = task
+        return task
+
+    @property
+    def db(self) -> Client:
+        """The client of `running`, or of the worker."""
+        return self._links.current().db
+
+    @property
+    def db_sync(self) -> sync.SyncClient:
+        """The client that the `_sync` methods use."""
+        return self._links.blocking()
+
+    def connect_sync(self, address: str | None = None, **options: Any) -> sync.SyncClient:
+        """Choose where blocking code sends jobs outside `running`, and return that client.
+
+        It connects on first use, and again after a fork. The arguments are as for `running`.
+        """
+        self._links.chosen = sync.connect(**connect_arguments(address, options), lazy=True)
+        return self._links.chosen
+
+    @asynccontextmanager
+    async def running(
+        self, address: str | Client | None = None, worker: bool = True, **options: Any
+    ) -> AsyncIterator[None]:
+        """Connect during an `async with` block, and run jobs too unless `worker` is false.
+
+        `address` and `options` go to `connect`, with the defaults of `CHRONOS_SERVER`,
+        `CHRONOS_TOKEN` and the command line's other variables. `address` may also be a client.
+        """
+        opened: AbstractAsyncContextManager[Client] = (
+            nullcontext(address)
+            if isinstance(address, Client)
+            else connect(**connect_arguments(address, options))
+        )
+        async with opened as db, self.worker().running(db) if worker else self._attached((), db):
+            yield
+
+    def worker(self, only: Iterable[str] = (), *, concurrency: int | None = None) -> Worker:
+        """Return a new worker for the tasks that `only` names, or for all of them."""
+        names = [only] if isinstance(only, str) else list(dict.fromkeys(only))
+        if unknown := [name for name in names if name not in self._tasks]:
+            known = ", ".join(self._tasks)
+            raise InvalidArgument(f"{self.name} has no task {unknown[0]!r}; it has {known}")
+        if not (tasks := [self._tasks[name] for name in names or self._tasks]):
+            raise InvalidArgument(f"{self.name} has no tasks: import the modules that define them")
+        limit = concurrency or self._concurrency
+        if limit is None and any(one.declaration.options.get("priority") for one in tasks):
+            raise InvalidArgument("priority has no effect without Tasks(..., concurrency=...)")
+        topics = [one.topic for one in tasks] + [one.topic + SUFFIX for one in tasks if one.hook]
+        lifespan = partial(self._working, topics)
+        worker = Worker(grace=self._grace, lifespan=lifespan, concurrency=limit)
+        for task in tasks:
+            _add_handlers(worker, task)
+        return worker
+
+    @asynccontextmanager
+    async def _attached(self, served: Collection[str], db: Client) -> AsyncIterator[None]:
+        tasks = {one.topic: one.declaration for one in self._tasks.values()}
+        await declare(db, self.name, tasks, served)
+        async with self._links.attached(db):
+            yield
+
+    @asynccontextmanager
+    async def _working(self, served: Collection[str], db: Client) -> AsyncIterator[None]:
+        self._workers += 1
+        try:
+            async with self._attached(served, db), self._lifespan(db):
+                with shared_threads():
+                    yield
+        finally:
+            self._workers -= 1
+
+
+def _add_handlers(worker: Worker, task: Task[..., Any]) -> None:
+    options = task.declaration.options
+    handle = partial(worker.handler, group=GROUP, timeout=options.get("timeout", 300.0))
+    handle(
+        task.topic,
+        concurrency=options.get("concurrency", _CONCURRENCY),
+        group_rate=options.get("rate"),
+        priority=options.get("priority", 0),
+        mode=options.get("mode"),
+    )(job_handler(task.function, task.signature))
+    if task.hook is not None:
+        handle(task.topic + SUFFIX)(hook_handler(task.hook, task.signature))

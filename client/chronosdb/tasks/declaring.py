@@ -1,0 +1,129 @@
+"""Brings the nodes in line with an application's tasks.
+
+The code owns the retry settings of a task's topic, its group's `handler_rate` and its schedule. An
+operator's settings belong to the group, where they take precedence. Nothing is ever deleted.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from chronosdb.client import AuthError, Client, Conflict, Schedule, TopicInfo
+from chronosdb.client.runtime.log import worker_log as log
+from chronosdb.common.cron_spellings import standard_cron
+from chronosdb.tasks.options import GROUP, Declaration
+from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.zones import zone_name
+
+#: How long a new topic keeps the jobs that have ended, with their results.
+_RETENTION: Final = "7d"
+
+
+async def create_topic(db: Client, task: Declaration) -> TopicInfo:
+    """Create a task's topic, and its group if the user may, so that retention keeps its jobs."""
+    settings = {**task.policy, "retention_ms": _RETENTION}
+    with _needs_administer(f"create {task.topic}", ["topic", "create", task.topic], settings):
+        topic = await db.create_topic(task.topic, exist_ok=True, **settings)  # type: ignore[arg-type]
+    with suppress(AuthError, Conflict):  # A worker creates it, or says what is wrong.
+        await db.create_group(task.topic, GROUP, mode=task.options.get("mode"))
+    return topic
+
+
+async def declare(
+    db: Client, app: str, tasks: Mapping[str, Declaration], served: Collection[str]
+) -> None:
+    """Create the missing topics, and apply the policies of the tasks whose topics are `served`."""
+    topics = {one.name: one for one in await db.topics()}
+    for topic, task in tasks.items():
+        try:
+            topics[topic] = topics.get(topic) or await create_topic(db, task)
+        except AuthError:  # A user may be meant to send only some of the tasks.
+            if topic in served:
+                raise
+    for topic in served:
+        if topic in tasks:
+            await _apply_policy(db, tasks[topic], topics[topic])
+        elif topic not in topics:
+            partitions = topics[topic.removesuffix(SUFFIX)].partitions
+            with _needs_administer(f"create {topic}", ["topic", "create", topic], {}):
+                await db.create_topic(topic, partitions, exist_ok=True)
+    if served:
+        await _apply_schedules(db, app, tasks, served)
+
+
+async def _apply_schedules(
+    db: Client, app: str, tasks: Mapping[str, Declaration], served: Collection[str]
+) -> None:
+    schedules = {one.name: one async for one in db.schedules.list()}
+    for topic in served:
+        if topic in tasks and "cron" in tasks[topic].options:
+            await _apply_schedule(db, tasks[topic], schedules.get(topic))
+    for name, one in schedules.items():
+        is_own = name == one.topic and one.meta.get("task") == name.removeprefix(f"{app}.") != name
+        if is_own and (name not in tasks or "cron" not in tasks[name].options):
+            log.warning(
+                "no task in this code has the schedule %s, which goes on sending jobs; if no other"
+                " version needs it, run: chronos schedule delete %s",
+                name,
+                name,
+            )
+
+
+async def _apply_policy(db: Client, task: Declaration, topic: TopicInfo) -> None:
+    name = task.topic
+    if any(topic.settings.get(setting) != value for setting, value in task.policy.items()):
+        command = ["topic", "update", name]
+        with _warning(), _needs_administer(f"change the retries of {name}", command, task.policy):
+            await db.update_topic(name, **task.policy)  # type: ignore[arg-type]
+            before = {setting: topic.settings.get(setting) for setting in task.policy}
+            log.info("%s now has the retry settings %s, instead of %s", name, task.policy, before)
+    try:
+        controls = await db.create_group(name, GROUP, mode=task.options.get("mode"))
+    except Conflict as error:
+        raise Conflict(f"{error.message}; to change a task's mode, give it a new name=") from None
+    if controls.handler_rate is not None and "rate" not in task.options:
+        command = ["group", "update", name, GROUP, "--reset", "handler_rate"]
+        with _warning(), _needs_administer(f"lift the rate of {name}", command, {}):
+            await db.update_group(name, GROUP, reset=["handler_rate"])
+
+
+async def _apply_schedule(db: Client, task: Declaration, stored: Schedule | None) -> None:
+    name = task.topic
+    cron = task.options["cron"]
+    zone = zone_name(task.options.get("tz", "UTC"))
+    if stored and stored.cron in {cron, standard_cron(cron)} and stored.tz == zone:
+        return
+    command = ["schedule", "put", name, name, "{}", "--cron", cron, "--tz", zone]
+    command += ["--meta", f"task={task.meta['task']}"]
+    with _warning(), _needs_administer(f"read or change the schedule of {name}", command, {}):
+        await db.schedules.put(name, name, json={}, cron=cron, tz=zone, meta=task.meta)
+
+
+@contextmanager
+def _needs_administer(
+    aim: str, command: list[str], settings: Mapping[str, object]
+) -> Iterator[None]:
+    """Add the remedies to an AuthError."""
+    try:
+        yield
+    except AuthError as error:
+        if "needs" not in error.details:
+            raise
+        words = [word for name, value in settings.items() for word in ("--set", f"{name}={value}")]
+        raise AuthError(
+            f"cannot {aim}: give this user the grant {error.details['needs']}, or have an"
+            f" administrator run: chronos {shlex.join([*command, *words])}",
+            details=error.details,
+        ) from None
+
+
+@contextmanager
+def _warning() -> Iterator[None]:
+    """Log an AuthError, so that an edit of a policy does not keep the application from starting."""
+    try:
+        yield
+    except AuthError as error:
+        log.warning("%s", error.message)

@@ -1,0 +1,183 @@
+"""The handle of one job: its status, its result and its cancellation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from typing import Any, Final, Generic, TypeVar
+
+from chronosdb.client import ChronosError, NotFound, Story, Timeout
+from chronosdb.client.consuming.subscription import check_wait
+from chronosdb.tasks.links import Link, Links
+from chronosdb.tasks.options import GROUP
+from chronosdb.tasks.signature import Signature
+from chronosdb.wire.choices import JobStatus
+from chronosdb.wire.event import Duration, Key
+from chronosdb.wire.statuses import has_ended
+
+R_co = TypeVar("R_co", covariant=True)
+
+#: How long a job from a transaction or the outbox may take to reach its topic.
+_ARRIVAL_S: Final = 300.0
+
+
+class JobFailed(Exception):
+    """A job has ended in another way than with success.
+
+    Attributes:
+        state: Its status, such as "failed", "cancelled" or "expired"; "unknown" if it is gone.
+        error: The reason of its last failure, if there is one.
+    """
+
+    def __init__(self, message: str, state: JobStatus = "failed", error: str | None = None) -> None:
+        super().__init__(message)
+        self.state = state
+        self.error = error
+
+
+class JobTimeout(Timeout, TimeoutError):
+    """A job has not ended within the time for which the caller would wait. It goes on."""
+
+
+@dataclass(frozen=True, slots=True)
+class Status(Generic[R_co]):
+    """What is known of a job."""
+
+    #: A status from the manual's table, such as "waiting", "running", "succeeded" or "failed".
+    state: JobStatus
+    #: What the running attempt has last passed to `progress`.
+    progress: Any = None
+    result: R_co | None = None
+    #: The reason of the last failure, unless the job has succeeded since.
+    error: str | None = None
+
+
+@dataclass(slots=True, eq=False)
+class Job(Generic[R_co]):
+    """A job that was sent. Each `_sync` method is the blocking form of its neighbour."""
+
+    _links: Links = field(repr=False)
+    _signature: Signature = field(repr=False)
+    topic: str
+    id: str
+    key: Key | None = None
+    #: Whether the send has stored nothing, and this is the earlier job that has the id.
+    duplicate: bool = False
+    #: Its partition and offset, which tell it from other jobs with its id.
+    _place: tuple[int, int] | None = field(default=None, repr=False)
+    #: Recognizes a job from a transaction or the outbox, until it has arrived.
+    _is_own: Callable[[Story], bool] | None = field(default=None, repr=False)
+
+    async def status(self) -> Status[R_co]:
+        """Return the job's present status. Raises NotFound if it is unknown, or was erased."""
+        return await self._status(self._links.current())
+
+    def status_sync(self) -> Status[R_co]:
+        """See `status`."""
+        return self._links.block_on(self._status)
+
+    async def result(self, timeout: Duration | None = None) -> R_co:  # noqa: ASYNC109 - as `wait`
+        """Wait for the job's end, through retries, restarts and failovers, and return its result.
+
+        Raises:
+            JobFailed: it has ended in any other way, or does not exist.
+            JobTimeout: it has not ended within `timeout`.
+        """
+        return await self._result(check_wait(timeout), self._links.current())
+
+    def result_sync(self, timeout: Duration | None = None) -> R_co:
+        """See `result`."""
+        return self._links.block_on(partial(self._result, check_wait(timeout)))
+
+    async def cancel(self, *, running: bool = True) -> bool:
+        """Cancel the job and its retries, and return False if it had ended or is unknown.
+
+        With `running`, an attempt that has started is stopped too.
+        """
+        return await self._cancel(self._links.current(), running=running)
+
+    def cancel_sync(self, *, running: bool = True) -> bool:
+        """See `cancel`."""
+        return self._links.block_on(partial(self._cancel, running=running))
+
+    async def _story(self, link: Link) -> Story | None:
+        story = await link.db.story(self.topic, self.id, key=self.key, place=self._place)
+        if story is None and self._place is not None:  # A split keeps only the offset.
+            story = await link.db.story(self.topic, self.id, key=self.key)
+            if story is not None and story.event.offset != self._place[1]:
+                place = story.event.partition, self._place[1]
+                story = await link.db.story(self.topic, self.id, key=self.key, place=place)
+        if story is not None and self._is_own is not None:
+            if not self._is_own(story):
+                return None
+            self._place = story.event.partition, story.event.offset
+            self._is_own = None
+        return story
+
+    async def _status(self, link: Link) -> Status[R_co]:
+        if (story := await self._story(link)) is not None:
+            return self._status_in(story)
+        if self._is_own is not None:
+            return Status("waiting")
+        raise NotFound(f"{self.topic} has no job {self.id!r}: it was never sent, or is deleted")
+
+    def _status_in(self, story: Story) -> Status[R_co]:
+        if (outcome := story.of(GROUP)) is None:
+            return Status("cancelled" if story.status == "cancelled" else "waiting")
+        if outcome.status == "succeeded":
+            return Status("succeeded", result=self._signature.result(outcome.result_json))
+        error = outcome.failures[-1].reason if outcome.failures else None
+        return Status(outcome.status or "unknown", outcome.progress, error=error)
+
+    async def _arrival(self, link: Link, wait_s: float) -> float:
+        """Wait until the job has reached its topic, and return the time that is left."""
+        began_s = link.now_s()
+        while self._is_own is not None:
+            try:
+                if await self._story(link) is not None:
+                    return max(began_s + wait_s - link.now_s(), wait_s / 100)
+                if link.now_s() - began_s >= _ARRIVAL_S:
+                    raise NotFound("it has not arrived: was its transaction committed and relayed?")
+            except ChronosError as error:
+                if not error.retryable:
+                    raise
+            if (waited_s := link.now_s() - began_s) >= wait_s:
+                raise Timeout(f"job {self.id!r} has not arrived after {wait_s:g} s")
+            await link.sleep(min(0.005 + waited_s / 4, 1))
+        return wait_s
+
+    async def _result(self, wait_s: float, link: Link) -> R_co:
+        try:
+            left_s = await self._arrival(link, wait_s)
+            limit = None if left_s == inf else left_s
+            wait = partial(link.db.wait, self.topic, self.id, key=self.key, timeout=limit)
+            try:
+                story = await wait(place=self._place, group=GROUP)
+            except NotFound:  # An operator has created the topic, and no worker has joined it yet.
+                story = await wait(place=self._place)
+        except Timeout as error:
+            raise JobTimeout(error.message) from None
+        except NotFound as error:
+            raise JobFailed(f"job {self.id!r} is unknown: {error.message}", "unknown") from None
+        status = self._status_in(story)
+        if status.state != "succeeded":
+            state = "unknown" if status.state == "waiting" else status.state
+            why = f": {status.error}" if status.error else ""
+            text = f"job {self.id!r} of {self.topic} has ended as {state}{why}"
+            raise JobFailed(text, state, status.error)
+        return status.result  # type: ignore[return-value]
+
+    async def _cancel(self, link: Link, *, running: bool) -> bool:
+        try:
+            await self._arrival(link, inf)
+            # The id may belong to a later job by now.
+            if self._place and has_ended((await self._status(link)).state):
+                return False
+        except NotFound:
+            return False
+        done = await link.db.cancel(
+            self.topic, self.id, key=self.key, retries=True, running=running
+        )
+        return done.outcome in {"cancelled", "partly_cancelled"}

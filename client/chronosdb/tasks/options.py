@@ -1,0 +1,93 @@
+"""The options of a task and of a job, and the topic that a task's options describe."""
+
+from __future__ import annotations
+
+import datetime as dt
+from dataclasses import dataclass
+from typing import Any, Final, TypedDict
+
+from chronosdb.client import InvalidArgument, check_timing
+from chronosdb.common.arguments import check_count, span_ms
+from chronosdb.wire.choices import IfPending, Mode, Until
+from chronosdb.wire.event import Duration, Key, Meta, Time
+
+#: The group that runs the jobs of a task's topic, and its hook for final failures.
+GROUP: Final = "tasks"
+_HOUR_MS: Final = 3_600_000
+_MAX_BACKOFF_MS: Final = 366 * 24 * _HOUR_MS
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `Tasks.task`."""
+
+    #: The last part of the topic's name. The default is the function's name.
+    name: str
+    #: The failures after which a job is a dead letter; 5 by default.
+    max_attempts: int
+    #: The first delay before a retry (1 s), which then doubles up to `max_backoff` (1 h).
+    backoff: Duration
+    max_backoff: Duration
+    #: The time after which an attempt fails; 5 minutes by default.
+    timeout: Duration
+    #: The simultaneous jobs in each process; 8 by default.
+    concurrency: int
+    #: The starts per second in all processes together.
+    rate: float
+    #: Under a process's own `concurrency`, the task with the highest priority goes first.
+    priority: int
+    #: "keyed" runs each key's jobs in order, and "fair" lets the keys take turns.
+    mode: Mode
+    #: When to send a job without arguments, and the time zone of that.
+    cron: str
+    tz: str | dt.tzinfo
+
+
+class SendOptions(TypedDict, total=False):
+    """The options of `Task.using`, which are those of `Client.publish`."""
+
+    message_id: str
+    key: Key | None
+    meta: Meta
+    at: Time | None
+    after: Duration | None
+    expires_at: Time | None
+    expires_after: Duration | None
+    replace: bool
+    max_wait: Duration | None
+    if_pending: IfPending | None
+    until: Until | None
+
+
+def check_names(what: str, given: Any, known: type) -> None:
+    """Raise TypeError for an option that the TypedDict `known` lacks."""
+    if unknown := sorted(given.keys() - known.__annotations__.keys()):
+        choices = ", ".join(known.__annotations__)
+        raise TypeError(f"{what} has no option {unknown[0]!r}; it has {choices}")
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """What a task needs on the nodes."""
+
+    topic: str
+    #: The header that names its jobs.
+    meta: dict[str, str]
+    #: The topic's settings that belong to the code.
+    policy: dict[str, int]
+    options: TaskOptions
+
+    @classmethod
+    def of(cls, topic: str, name: str, options: TaskOptions) -> Declaration:
+        """Validate the options that a handler does not take."""
+        first_ms = span_ms("backoff", options.get("backoff", 1), _MAX_BACKOFF_MS)
+        longest = options.get("max_backoff", max(first_ms, _HOUR_MS) / 1000)
+        policy = {
+            "max_attempts": check_count("max_attempts", options.get("max_attempts", 5), 1, 65_535),
+            "backoff_ms": first_ms,
+            "backoff_max_ms": span_ms("max_backoff", longest, _MAX_BACKOFF_MS),
+        }
+        if policy["backoff_max_ms"] < first_ms:
+            raise InvalidArgument(f"max_backoff of {name} must be at least its backoff")
+        if "cron" in options or "tz" in options:
+            check_timing(cron=options.get("cron"), tz=options.get("tz", "UTC"))
+        return cls(topic, {"task": name}, policy, options)

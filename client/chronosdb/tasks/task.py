@@ -1,0 +1,134 @@
+"""A task: a function whose calls can be sent to workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, update_wrapper
+from typing import Any, Generic, ParamSpec, Unpack
+
+from typing_extensions import TypeVar
+
+from chronosdb.client import AuthError, NotFound, Story, Transaction
+from chronosdb.tasks.declaring import create_topic
+from chronosdb.tasks.job import Job
+from chronosdb.tasks.links import Link, Links
+from chronosdb.tasks.options import Declaration, SendOptions, check_names
+from chronosdb.tasks.signature import Signature
+from chronosdb.wire.event import Key
+
+P = ParamSpec("P")
+R = TypeVar("R")
+#: What a direct call returns: the result, or a coroutine of it.
+C = TypeVar("C", default=Any)
+H = TypeVar("H")
+
+
+class Sender(Generic[P, R]):
+    """Sends the jobs of one task, with the same options.
+
+    A wrong argument raises TypeError or InvalidArgument. The other errors are those of `publish`.
+    """
+
+    def __init__(
+        self, links: Links, declaration: Declaration, signature: Signature, options: SendOptions
+    ) -> None:
+        self._links = links
+        self.declaration = declaration
+        self.signature = signature
+        self._options = options
+        self._arguments: dict[str, Any] = {
+            **options,
+            "meta": {**options.get("meta", {}), **declaration.meta},
+        }
+
+    @property
+    def topic(self) -> str:
+        """The task's topic, such as "bookings.pay"."""
+        return self.declaration.topic
+
+    def using(self, **options: Unpack[SendOptions]) -> Sender[P, R]:
+        """Return a sender with options of `Client.publish`, such as `after` or `message_id`."""
+        check_names("using()", options, SendOptions)
+        return Sender(self._links, self.declaration, self.signature, self._options | options)
+
+    async def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Send a job, and return once it is on disk."""
+        return await self._send(self.signature.encode(args, kwargs), self._links.current())
+
+    def send_sync(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Do as `send`, in blocking code."""
+        return self._links.block_on(partial(self._send, self.signature.encode(args, kwargs)))
+
+    def send_in(self, transaction: object, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+        """Send a job if, and when, a transaction commits.
+
+        That is a `Transaction` of ChronosDB, or a SQL session or connection for the outbox.
+        """
+        payload = self.signature.encode(args, kwargs)
+        options = self._arguments
+        is_own: Callable[[Story], bool] = bool
+        if options.get("replace") or options.get("if_pending"):
+            # Until the job arrives, its id names an earlier one.
+            seams = self._links.seams()
+            options = options | {"meta": options["meta"] | {"send": seams.random_bytes(8).hex()}}
+            kept_from_ms = seams.now_ms() if options.get("if_pending") else None
+            is_own = partial(_is_from, options["meta"]["send"], kept_from_ms)
+        if isinstance(transaction, Transaction):
+            name = transaction.publish(self.topic, payload, **options)
+        else:
+            from chronosdb.contrib import outbox  # noqa: PLC0415 - few programs need it
+
+            name = outbox.publish(transaction, self.topic, payload, **options)
+        return Job(
+            self._links, self.signature, self.topic, name, options.get("key"), _is_own=is_own
+        )
+
+    async def _send(self, payload: bytes, link: Link) -> Job[R]:
+        try:
+            sent = await link.db.publish(self.topic, payload, **self._arguments)
+        except NotFound:
+            await create_topic(link.db, self.declaration)
+            sent = await link.db.publish(self.topic, payload, **self._arguments)
+        except AuthError as error:
+            if not str(error.details.get("needs")).startswith("describe:"):
+                raise
+            needs = f"publish:{self.topic}"  # The client has only looked the topic up so far.
+            raise AuthError(f"sending needs the grant {needs}", details={"needs": needs}) from None
+        named = self.topic, sent.message_id, self._options.get("key")
+        return Job(
+            self._links, self.signature, *named, sent.duplicate, (sent.partition, sent.offset)
+        )
+
+
+class Task(Sender[P, R], Generic[P, R, C]):
+    """A function that `Tasks.task` has registered. Calling it runs the function, as in a unit test."""
+
+    def __init__(self, function: Callable[P, C], links: Links, declaration: Declaration) -> None:
+        update_wrapper(self, function, updated=())
+        super().__init__(links, declaration, Signature(function, declaration.meta["task"]), {})
+        self.function = function
+        self.hook: Callable[P, object] | None = None
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
+        return self.function(*args, **kwargs)
+
+    def job(self, message_id: str, *, key: Key | None = None) -> Job[R]:
+        """Return the handle of the newest job that has an id. Pass its `key` too, if it has one."""
+        return Job(self._links, self.signature, self.topic, message_id, key)
+
+    def on_failure(self, function: Callable[P, H]) -> Callable[P, H]:
+        """Register a function to be called, at least once, with the arguments of each dead letter."""
+        if self.hook is not None:
+            raise TypeError(f"{self.topic} has a hook for its failures already")
+        self.signature.check_hook(function)
+        self.hook = function
+        return function
+
+
+def _is_from(token: str, kept_from_ms: float | None, story: Story) -> bool:
+    """Tell whether a story is that of the job with a token, or of one that was kept in its place."""
+    if story.event.meta.get("send") == token:
+        return True
+    if kept_from_ms is None or story.event.state == "cancelled":
+        return False
+    return story.fired_ts is None or story.fired_ts >= kept_from_ms or story.status == "waiting"
