@@ -122,6 +122,16 @@ def submit(page, button, verb, outcome, **fields):
     see(page, outcome)
 
 
+def start_acked(events):
+    """Take the next job, and ack it before it starts."""
+    deadline_ms = now_ms() + 30_000
+    while not (found := events.poll(1, reserve=True)):
+        assert now_ms() < deadline_ms
+        time.sleep(0.05)
+    assert found[0].start(ack=True)
+    return found[0]
+
+
 def fail_events(db, topic, reasons):
     """Dead-letter one event for each reason, and wait until the letters are stored."""
     for number in range(len(reasons)):
@@ -762,14 +772,14 @@ def test_a_button_in_a_row_spares_the_ids_other_events(page, site):
 def test_an_early_ack_runs_with_its_progress_and_then_has_its_result(page, site):
     site.db.create_topic("early")
     site.db.publish("early", "", message_id="a")
-    with site.db.consume("early", group="g", mode="shared") as events:
-        event = events.receive(30)
-        event.start(ack=True)
+    with site.db.consume("early", group="g", mode="shared", reserves=True) as events:
+        event = start_acked(events)
         event.progress([MARKUP])
         log_in(page, "group?topic=early&name=g")
         see(page, MARKUP.partition('"')[0])
         page.get_by_role("link", name="a", exact=True).click()
         see(page, "Attempt 1 is running")
+        assert site.db.story("early", "a").of("g").state == "acked"
         event.report("succeeded", result={"page": MARKUP, "id": 2**63 + 1})
         see(page, str(2**63 + 1))
     assert page.locator("main .badge").all_inner_texts() == ["succeeded"] * 2
@@ -782,9 +792,9 @@ def test_the_page_of_a_lost_job_says_so(page, site):
     site.db.publish("gone", "", message_id="a")
     with (
         sync.connect(site.address, token=ADMIN_TOKEN) as db,
-        db.consume("gone", group="g", mode="shared") as events,
+        db.consume("gone", group="g", mode="shared", reserves=True) as events,
     ):
-        events.receive(30).start(ack=True)
+        start_acked(events)
     log_in(page, "event?topic=gone&id=a")
     see(page, "Its worker has gone without reporting an end.")
     assert page.locator("main .badge").all_inner_texts() == ["lost"] * 2

@@ -262,7 +262,17 @@ async def test_an_http_worker_renews_and_acks_while_publishes_are_refused(clock)
 def test_the_urgent_routes_exist():
     urgent = {one.handler.__name__ for one in ENDPOINTS if pacing._URGENT.fullmatch(one.path)}
     assert urgent == {
-        *("ack", "nack", "extend", "release", "claim", "watch_leases", "leave"),
+        *(
+            "ack",
+            "report",
+            "set_progress",
+            "nack",
+            "extend",
+            "release",
+            "claim",
+            "watch_leases",
+            "leave",
+        ),
         *("pause_group", "pause_schedule", "get_cluster", "get_stats", "whoami"),
     }
 

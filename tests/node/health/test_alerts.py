@@ -141,8 +141,13 @@ async def test_a_lost_job(clock):
     async with topic_broker(clock, **HTTP) as (node, _), node.library() as db:
         await db.publish("t", b"", message_id="a")
         before = await page_of(node)
-        async with node.library() as other, other.consume("t", group="g", mode="shared") as events:
-            (await events.receive(1)).start(ack=True)
+        async with (
+            node.library() as other,
+            other.consume("t", group="g", mode="shared", reserves=True) as events,
+        ):
+            await trio.sleep(0.1)
+            [event] = await events.poll(1, reserve=True)
+            assert await event.start(ack=True)
         await trio.sleep(30)
         assert fired([{"a": before}, *[{"a": await page_of(node)}] * 2], 60) == {"JobsLost"}
 

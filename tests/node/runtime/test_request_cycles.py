@@ -64,7 +64,13 @@ async def http(node, _db):
     api = Api(node)
     await api.send("POST", "/topics/t/events", json={"payload": "x"})
     pulled = await api.post("/topics/t/groups/h/pull", limit=10, wait="5s")
-    await api.post("/topics/t/groups/h/ack", 204, receipts=[e["receipt"] for e in pulled["events"]])
+    receipts = [event["receipt"] for event in pulled["events"]]
+    await api.post("/topics/t/groups/h/progress", 204, receipts=receipts, progress=1)
+    await api.post("/topics/t/groups/h/report", 204, receipts=receipts[:1], status="failed")
+    await api.post("/topics/t/groups/h/ack", 204, receipts=receipts)
+    await api.get("/topics/t/replay", by="fired", status="failed")
+    late = await api.post("/topics/t/events", payload="x", after="1d")
+    await api.get("/topics/t/story", message_id=late["message_id"], wait="1s")
     for path in ("/cluster", "/timeline", "/topics/t/events", "/topics/t/story?message_id=first"):
         await api.get(path)
     with trio.move_on_after(1):
