@@ -65,6 +65,7 @@ class Watch:
         self._concerned.pop(waiter, None)
         if not self._by_offset:
             self._unfollow()
+            del self._unfollow  # It refers to this object.
             self._leader.set_watcher(None)
         return not self._by_offset
 
