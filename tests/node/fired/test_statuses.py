@@ -7,6 +7,7 @@ import trio
 
 from chronosdb.client import InvalidArgument
 from chronosdb.client.consuming.commits import CommitSender
+from chronosdb.node.fired.reports import Reports
 from chronosdb.wire.statuses import ENDINGS, STATUSES
 from tests.node.fired.reporting import MOVES, STAYS, abandon, leader, start_acked
 from tests.node.fired.support import consume, outcome, queue_up
@@ -81,6 +82,20 @@ async def test_a_report_can_follow_an_early_ack_in_the_background_at_once(db):
         event.report("succeeded")
     await trio.sleep(AWAY_S)
     assert await status(db) == "succeeded"
+
+
+async def test_the_successes_of_quick_jobs_share_their_requests(db, monkeypatch):
+    requests = []
+    take = Reports.take
+    monkeypatch.setattr(Reports, "take", lambda *given: requests.append(given) or take(*given))
+    await queue_up(db, "abcdefghijklmnopqrst")
+    async with consume(db, reserves=True) as events:
+        await trio.sleep(0.1)
+        for event in await events.poll(20, reserve=True):
+            await event.start(ack=True)
+            event.report("succeeded")
+    assert await status(db, "t") == "succeeded"
+    assert len(requests) <= 3
 
 
 async def test_the_released_listing_of_running_events_leaves_out_early_acks(db):

@@ -23,6 +23,9 @@ _ENTRY_BYTES: Final = 256
 #: A request takes further reports until it has this size.
 _REQUEST_BYTES: Final = 1024 * 1024
 _RETRY_S: Final = 0.2
+#: The least time between two requests of "plain" reports, unless they are full. A request costs
+#: both sides as much as a short job does.
+_PACE_S: Final = 0.05
 #: The least time between two warnings.
 _WARN_S: Final = 60.0
 
@@ -99,6 +102,7 @@ class Reports:
     async def _drain(self, lane: _Lane) -> None:
         queue = self._queues[lane]
         while queue:
+            next_s = anyio.current_time() + _PACE_S
             batch = [queue.popleft()]
             nbytes = _size(batch[0][0])
             while queue and len(batch) < MAX_REPORTED and nbytes < _REQUEST_BYTES:
@@ -109,6 +113,8 @@ class Reports:
             for _, then in batch:
                 if then is not None:
                     then(needs_ack)
+            if lane.kind == "plain" and len(queue) < MAX_REPORTED:
+                await anyio.sleep_until(next_s)
         del self._queues[lane]
         self._drained.fire()
 
