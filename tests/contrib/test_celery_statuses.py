@@ -10,8 +10,10 @@ from contextlib import contextmanager
 import pytest
 
 from chronosdb.client.sync import connect
+from chronosdb.contrib.celery.leases import Ending, Leases, StartControl
 from tests.contrib.celery_brokers import on_chronos
 from tests.contrib.celery_support import Site, close_clients
+from tests.process.cluster_nodes import FOUNDERS
 from tests.support.soak import soak, soak_after
 from tests.support.waiting import blocking_until as until
 
@@ -206,6 +208,51 @@ def test_clean_stops_of_a_busy_worker_send_no_task_again(judge):
     judge.otherwise = dict.fromkeys(judge.otherwise, "waiting")
     judge.check()
     assert len(list(judge.db.replay(judge.topic))) == 150
+
+
+@pytest.mark.soak
+async def test_a_task_that_is_sent_again_after_its_early_ack_is_retried(tmp_path):
+    def scenario(broker):
+        with judging(broker.nodes.servers, "again", tmp_path) as judge:
+            broker.topic = judge.topic
+            with judge.site.worker("prefork", "-c", "1") as worker:
+                first = judge.start("early", "returned")
+                second = judge.send("early", "returned")
+                until(lambda: f"[{second}] received" in (tmp_path / "log").read_text())
+                node = broker.nodes[FOUNDERS[0]].process
+                os.kill(node.pid, signal.SIGSTOP)
+                judge.release(first)
+                until(lambda: f"[{first}] succeeded" in (tmp_path / "log").read_text())
+                time.sleep(0.3)
+                worker.send_signal(signal.SIGQUIT)
+                time.sleep(2)
+                os.kill(node.pid, signal.SIGCONT)
+                worker.wait(30)
+            places = [(one.partition, one.offset) for one in judge.db.replay(judge.topic)]
+            return [judge.db.story(judge.topic, second, place=one).status for one in places[1:]]
+
+    assert await on_chronos(tmp_path / "nodes", 1, scenario) == ["retried", "waiting"]
+
+
+@pytest.mark.parametrize(("ending", "status"), [(Ending("failed"), "failed"), (None, "unknown")])
+def test_a_further_delivery_of_an_acked_task_is_no_success(server, name, ending, status):
+    with connect(server) as db:
+        db.create_topic(name)
+        db.create_group(name, "celery", mode="shared")
+        db.publish(name, b"", message_id="task")
+        leases = Leases(db, lambda: None)
+        leases.subscribe(name, "tag", (0, 0), StartControl(frozenset()))
+        lease = until(leases.next)
+        leases.start(lease, ack=False)
+        lease.event.release()
+        until(lambda: db.story(name, "task").of("celery").attempt == 2)
+        db.ping()
+        lease.ending = ending
+        leases.ack(lease)
+        lease.feed.ready = True
+        assert leases.next() is None
+        leases.close()
+        assert db.story(name, "task").status == status
 
 
 def test_a_purge_hides_no_ending(judge):

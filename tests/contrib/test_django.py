@@ -1017,7 +1017,7 @@ def test_a_failed_task_is_acked_with_its_traceback(jobs, site, db, limits):
     assert outcome.state == "acked"
     [failure] = outcome.failures
     assert "raise KeyError(context.attempt)" in failure.traceback
-    assert outcome.ended_as == "failed"
+    assert outcome.status == "failed"
 
 
 def test_a_failed_task_needs_no_nack(jobs, site, db):
@@ -1033,7 +1033,7 @@ def test_a_failed_task_that_is_delivered_again_has_still_failed(jobs, site, db):
     run_next(site, db)
     db.reset_group(f"{site.prefix}.default", "django", to="earliest", force=True)
     outcome = run_next(site, db)
-    assert outcome.ended_as == "failed"
+    assert outcome.status == "failed"
     assert outcome.failures[0].error_type == "KeyError"
 
 
