@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
 
@@ -13,6 +13,7 @@ from chronosdb.node.api.access import Action, Kind
 from chronosdb.node.api.base_session import BaseSession, Done
 from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import on_its_topic, on_session
+from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.task_messages import WatchEnd
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
@@ -23,6 +24,8 @@ __all__ = ["WaitOperations", "WatchEnd"]
 
 #: The most waits of one connection, so that it leaves room for others.
 MAX_SESSION_WAITS: Final = 20_000
+#: None if the wait was given up.
+_Answer: TypeAlias = m.StoryReply | ChronosError | None
 
 
 class WaitOperations(BaseSession):
@@ -37,33 +40,16 @@ class WaitOperations(BaseSession):
                 f"this connection already waits for {len(self._waits)} jobs; try again"
             )
         leader = await self._partition(request.topic, request.partition, request.partitions)
-        number = request.request
         spawn = self._sink.spawn
-
-        def respond(answer: m.StoryReply | ChronosError | None) -> None:
-            del self._waits[number]
-            if not self._may(Action.READ, Kind.TOPIC, request.topic):
-                answer = AuthError(f"the grant to read topic {request.topic!r} was revoked")
-            elif answer is not None and self.output.is_tight:
-                answer = Overloaded("the node has no memory for more responses; try again")
-            done(Timeout("the wait was given up") if answer is None else answer)
-
-        async def wait(scope: trio.CancelScope) -> None:
-            answer: m.StoryReply | ChronosError | None = None
-            try:
-                with scope:
-                    answer = await self._backend.waits.story_at_end(leader, request)
-            except (ChronosError, WalError) as error:
-                answer = client_error(error)
-            respond(answer)
+        respond = partial(self._end_wait, request, done)
 
         def go_on(story: m.StoryReply | None) -> None:
             if story is not None:
                 respond(story)
-            else:
-                self._waits[number] = (scope := trio.CancelScope()).cancel
-                with suppress(RuntimeError):  # The connection has just ended.
-                    spawn(partial(wait, scope))
+                return
+            self._waits[request.request] = (scope := trio.CancelScope()).cancel
+            with suppress(RuntimeError):  # The connection has just ended.
+                spawn(partial(self._wait_in_task, leader, request, scope, respond))
 
         def give_up(end: Callable[[], None]) -> None:
             end()
@@ -72,7 +58,30 @@ class WaitOperations(BaseSession):
         if (end := self._backend.waits.begin_short(leader, request, go_on)) is None:
             go_on(None)
         else:
-            self._waits[number] = partial(give_up, end)
+            self._waits[request.request] = partial(give_up, end)
+
+    async def _wait_in_task(
+        self,
+        leader: Partition,
+        request: m.AwaitEnd,
+        scope: trio.CancelScope,
+        respond: Callable[[_Answer], None],
+    ) -> None:
+        answer: _Answer = None
+        try:
+            with scope:
+                answer = await self._backend.waits.story_at_end(leader, request)
+        except (ChronosError, WalError) as error:
+            answer = client_error(error)
+        respond(answer)
+
+    def _end_wait(self, request: m.AwaitEnd, done: Done[m.StoryReply], answer: _Answer) -> None:
+        del self._waits[request.request]
+        if not self._may(Action.READ, Kind.TOPIC, request.topic):
+            answer = AuthError(f"the grant to read topic {request.topic!r} was revoked")
+        elif answer is not None and self.output.is_tight:
+            answer = Overloaded("the node has no memory for more responses; try again")
+        done(Timeout("the wait was given up") if answer is None else answer)
 
     @operation(Action.READ, on_session, m.StopWaiting, inline=True)
     def stop_waiting(self, wait: int) -> None:
