@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import AuthError, ChronosError, NotFound, Timeout
-from chronosdb.node.fired import waiting
+from chronosdb.node.fired import leader_waits
 from tests.node.fired.reporting import MOVES, STAYS, abandon, start_acked
 from tests.node.fired.support import consume, queue_up
 from tests.support.secured import secured_broker, token_of
@@ -33,7 +33,7 @@ async def waiter(db, name="a", **options):
 
 
 def waits(node):
-    return node.node.service._backend.waits
+    return node.node.service._backend.waits.local
 
 
 async def test_a_wait_returns_the_result_of_a_pending_job(db):
@@ -162,7 +162,7 @@ async def test_a_timeout_frees_the_nodes_waiter(node, db):
 
 
 async def test_waiters_are_bounded_and_those_beyond_the_limit_still_end(node, db, monkeypatch):
-    monkeypatch.setattr(waiting, "MAX_WAITERS", 1)
+    monkeypatch.setattr(leader_waits, "MAX_WAITERS", 1)
     await queue_up(db, "a")
     async with waiter(db) as first, waiter(db) as second, consume(db) as events:
         assert waits(node).count == 1
@@ -224,7 +224,7 @@ async def test_a_short_wait_tells_the_same_story_without_reading(db, monkeypatch
     async with consume(db) as events:
         event = await anext(events)
         with monkeypatch.context() as patch:
-            patch.delattr(waiting.Waits, "story_at_end")
+            patch.delattr(leader_waits.LeaderWaits, "_step")
             async with waiter(db, group="g") as ended:
                 event.report("succeeded", result=result)
     assert ended == [await db.story("t", "a", group="g")]

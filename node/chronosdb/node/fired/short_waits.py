@@ -1,7 +1,7 @@
 """Serves the most frequent wait from memory: one for a job that has just fired, and succeeds at once.
 
-Such a wait needs no task, and reads neither the log nor a view. Any other course of its job hands it
-over to `waiting.py`.
+Such a wait takes no step, and reads neither the log nor a view. Any other course of its job hands it
+over to `leader_waits.py`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Wakes the tasks that wait for jobs of one partition, when a record may have ended theirs."""
+"""Wakes those who wait for jobs of one partition, when a record may have ended theirs."""
 
 from __future__ import annotations
 
@@ -11,15 +11,13 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.firing import Firing
 from chronosdb.node.partition.stored.records import Kind, Run
-from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.wal import Record
 
 
-class Waiter(Signal):
-    """One wait. It is set after each record that concerns its event."""
+class Waiter:
+    """One wait, which is told of each record that concerns its event."""
 
     def __init__(self, offset: int, group: str | None, expires_ms: float) -> None:
-        super().__init__()
         self.offset = offset
         self.group = group
         self.expires_ms = expires_ms
@@ -32,7 +30,7 @@ class Waiter(Signal):
 
     def after_commit(self) -> None:
         """Go on, now that a commit with such records is applied."""
-        self.set()
+        raise NotImplementedError
 
 
 @final
@@ -103,7 +101,7 @@ class Watch:
                 waiter.firing = Firing(position, record.ts_ms)
                 self.place(waiter, position)
                 if waiter.expires_ms < inf:
-                    waiter.set()
+                    self._tell([waiter], record)
 
     def _within(self, runs: Iterable[Run]) -> Iterator[Waiter]:
         table = self._by_position

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias
 
-import trio
-
 from chronosdb.node.api.access import Action, Kind
 from chronosdb.node.api.base_session import BaseSession, Done
-from chronosdb.node.api.operation import client_error, operation
+from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_its_topic, on_session
-from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.task_messages import WatchEnd
-from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, Overloaded, Timeout
 
@@ -33,47 +27,20 @@ class WaitOperations(BaseSession):
 
     @operation(Action.READ, on_its_topic, m.AwaitEnd)
     async def submit_wait(self, request: m.AwaitEnd, *, done: Done[m.StoryReply]) -> None:
-        """Begin to wait on a partition that this node leads. The session needs a sink."""
-        assert self._sink is not None, "a wait needs a session with a sink"
+        """Begin to wait on a partition that this node leads."""
         if len(self._waits) >= MAX_SESSION_WAITS or request.request in self._waits:
             raise Overloaded(
                 f"this connection already waits for {len(self._waits)} jobs; try again"
             )
         leader = await self._partition(request.topic, request.partition, request.partitions)
-        spawn = self._sink.spawn
         respond = partial(self._end_wait, request, done)
+        end = self._backend.waits.local.begin(leader, request, respond)
 
-        def go_on(story: m.StoryReply | None) -> None:
-            if story is not None:
-                respond(story)
-                return
-            self._waits[request.request] = (scope := trio.CancelScope()).cancel
-            with suppress(RuntimeError):  # The connection has just ended.
-                spawn(partial(self._wait_in_task, leader, request, scope, respond))
-
-        def give_up(end: Callable[[], None]) -> None:
+        def give_up() -> None:
             end()
             respond(None)
 
-        if (end := self._backend.waits.begin_short(leader, request, go_on)) is None:
-            go_on(None)
-        else:
-            self._waits[request.request] = partial(give_up, end)
-
-    async def _wait_in_task(
-        self,
-        leader: Partition,
-        request: m.AwaitEnd,
-        scope: trio.CancelScope,
-        respond: Callable[[_Answer], None],
-    ) -> None:
-        answer: _Answer = None
-        try:
-            with scope:
-                answer = await self._backend.waits.story_at_end(leader, request)
-        except (ChronosError, WalError) as error:
-            answer = client_error(error)
-        respond(answer)
+        self._waits[request.request] = give_up
 
     def _end_wait(self, request: m.AwaitEnd, done: Done[m.StoryReply], answer: _Answer) -> None:
         del self._waits[request.request]
