@@ -44,6 +44,7 @@ NAMES: Final = {
     "celery.worker.state:should_stop": "tells a shutdown from the loss of a process",
     "celery.worker.state:should_terminate": "tells that too",
     "celery.worker.request:Request.acknowledged": "tells that a child process has begun a task",
+    "billiard.einfo:ExceptionInfo": "describes an exception that has escaped from a task",
     "billiard.einfo:ExceptionWithTraceback": "wraps the exception of a failed task",
     "billiard.pool:ApplyResult._write_to": "tells that a task was written to a child process",
     "celery.worker.state:requests": "must forget a prefetched task whose lease has ended",
@@ -252,6 +253,11 @@ def forget_request(request: Any) -> None:
     state.reserved_requests.discard(request)
     if state.requests.get(request.id) is request:  # It may have been delivered again.
         del state.requests[request.id]
+
+
+def exception_info_class() -> Any:
+    """Return billiard's `ExceptionInfo`, whose instances describe the exception being handled."""
+    return resolve_name("billiard.einfo:ExceptionInfo")
 
 
 def exception_of(info: Any) -> BaseException:

@@ -7,7 +7,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
 from chronosdb.client import ChronosError, ConnectionLost, ErrorTrace, NotFound
@@ -16,7 +16,6 @@ from chronosdb.contrib.celery.budget import Allowance, most_credits, period_at
 from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.runtime import new_lock, now_s
 from chronosdb.contrib.celery.topics import group_mode
-from chronosdb.wire.choices import ReleaseReason, ReportedEnding
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -32,6 +31,7 @@ _ACKS_KEPT: Final = 10_000
 
 #: Identifies an event across its deliveries: its topic, partition, generation and position.
 Identity: TypeAlias = tuple[str, int, int, int]
+ReleaseReason: TypeAlias = Literal["interrupted", "nacked", "timed_out", "worker_lost"]
 
 
 class StartControl(NamedTuple):
@@ -113,7 +113,9 @@ class Feed:
 class Ending(NamedTuple):
     """How a task has ended: the arguments of `Delivery.report`, and the reason if it is requeued."""
 
-    ended_as: ReportedEnding
+    ended_as: Literal[
+        "succeeded", "failed", "retried", "ignored", "cancelled", "terminated", "expired"
+    ]
     reason: str = ""
     error: ErrorTrace | None = None
     repeats_as: ReleaseReason = "nacked"

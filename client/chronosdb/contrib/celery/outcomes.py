@@ -12,14 +12,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from billiard.einfo import ExceptionInfo
 from celery import exceptions
 
 from chronosdb.client import ErrorTrace, error_trace
 from chronosdb.contrib.celery.causes import traceback_of_cause
-from chronosdb.contrib.celery.internals import exception_of, is_killed_greenlet, is_worker_stopping
-from chronosdb.contrib.celery.leases import RECEIVED, SUCCEEDED, Ending, Lease
-from chronosdb.wire.choices import ReleaseReason
+from chronosdb.contrib.celery.internals import (
+    exception_info_class,
+    exception_of,
+    is_killed_greenlet,
+    is_worker_stopping,
+)
+from chronosdb.contrib.celery.leases import RECEIVED, SUCCEEDED, Ending, Lease, ReleaseReason
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -28,6 +31,7 @@ _TERMINATED: Final = Ending("terminated", "the task was terminated", repeats_as=
 _ABORTED: Final = Ending(
     "failed", "the worker aborted the task, as it does in a cold shutdown", None, "interrupted"
 )
+_EXCEPTION_INFO: Final = exception_info_class()
 _WRAPPED: Final = ("on_success", "on_failure", "on_timeout", "send_event")
 
 
@@ -44,7 +48,7 @@ class _Watcher:
 
     def on_success(self, result: Any, **options: Any) -> Any:
         """Note what the pool has got from Celery's tracer, which can be a failure too."""
-        if isinstance(result, ExceptionInfo):
+        if isinstance(result, _EXCEPTION_INFO):
             # The task has raised a BaseException in this process. Celery's method cannot take that.
             return self.on_failure(result)
         if result[0]:
@@ -92,10 +96,11 @@ class _Watcher:
         try:
             return trace(*arguments, **options)
         except Exception:
+            info = _EXCEPTION_INFO()
             if blocks:
-                self._lease.end(self._describe(ExceptionInfo()))
+                self._lease.end(self._describe(info))
             else:
-                self.on_failure(ExceptionInfo(), return_ok=True)
+                self.on_failure(info, return_ok=True)
             raise
 
     def _describe(self, info: Any) -> Ending:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from traceback import format_exception
+
 from chronosdb.client import error_trace
 from chronosdb.contrib.celery.leases import Ending
-from chronosdb.wire.traces import trace_of
 
 
 def refusal(error: Exception, task: str | None, *, has_details: bool) -> Ending:
@@ -13,7 +14,8 @@ def refusal(error: Exception, task: str | None, *, has_details: bool) -> Ending:
         return Ending("failed", "it names no task")
     if isinstance(error, KeyError) and error.args == (task,):
         return Ending("failed", f"the task {task!r} is not registered")
-    trace = trace_of(error) if has_details else error_trace(type(error), error.__traceback__)
+    text = "".join(format_exception(error)) if has_details else ""
+    trace = error_trace(type(error), error.__traceback__, text)
     details = f": {error}" if has_details else ""
     return Ending("failed", f"the task cannot be read: {trace.error_type}{details}", trace)
 
