@@ -20,7 +20,7 @@ from chronosdb.wire.statuses import STATUSES
 
 _URGENCY: Final = {status: n for n, status in enumerate(STATUSES)}
 #: The positions that one step of heavy work covers, times the number of groups.
-_STEP_OUTCOMES: Final = 256
+_STEP_OUTCOMES: Final = 128
 _REASON_CHARS: Final = 200
 #: A search for failures takes this many steps of this many marks, and returns this many positions.
 _SEARCH_STEPS: Final = 32

@@ -64,6 +64,8 @@ NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
 _RETRIED_LETTERS_MAX: Final = 32
 #: The groups that a story goes through before other tasks get a turn.
 _STEP_GROUPS: Final = 256
+#: The same for the events of a listing.
+_STEP_ROWS: Final = 64
 #: Retries made due by one request, which is one record and one step of heavy work.
 _STEP_RETRIES: Final = 512
 #: The oldest retries that a search for their ids reads.
@@ -258,6 +260,7 @@ class Stories:
         columns = array("q")
         marks = MarkReader(leader)
         for n, (page, i) in enumerate(events):
+            await _pause(n, _STEP_ROWS)
             own = await marks.of(group, positions[n])
             if group not in leader.groups:
                 break
@@ -330,8 +333,8 @@ class Stories:
         return (await self._trail(leader, group, firing.position, key, marks)).positions[-1]
 
 
-async def _pause(done: int) -> None:
-    if done and done % _STEP_GROUPS == 0:
+async def _pause(done: int, step: int = _STEP_GROUPS) -> None:
+    if done and done % step == 0:
         await trio.lowlevel.checkpoint()
 
 
