@@ -9,9 +9,11 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
-from chronosdb.client import AuthError, Client, Conflict, Schedule, TopicInfo
+from chronosdb.client import AuthError, Client, Conflict, NotFound, Schedule, TopicInfo
+from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.common.cron_spellings import standard_cron
 from chronosdb.tasks.options import GROUP, Declaration
@@ -37,39 +39,43 @@ async def declare(
 ) -> None:
     """Create the missing topics, and apply the policies of the tasks whose topics are `served`."""
     topics = {one.name: one for one in await db.topics()}
-    for topic, task in tasks.items():
+
+    async def declare_task(task: Declaration) -> None:
         try:
-            topics[topic] = topics.get(topic) or await create_topic(db, task)
-        except AuthError:  # A user may be meant to send only some of the tasks.
-            if topic in served:
+            topic = topics.get(task.topic) or await create_topic(db, task)
+        except AuthError:
+            if task.topic in served:
                 raise
-    for topic in served:
-        if topic in tasks:
-            await _apply_policy(db, tasks[topic], topics[topic])
-        elif topic not in topics:
-            partitions = topics[topic.removesuffix(SUFFIX)].partitions
-            with _needs_administer(f"create {topic}", ["topic", "create", topic], {}):
-                await db.create_topic(topic, partitions, exist_ok=True)
-    if served:
-        await _apply_schedules(db, app, tasks, served)
+            return  # A user may be meant to send only some of the tasks.
+        if task.topic in served:
+            await _apply_policy(db, task, topic)
+        if task.topic in served and "cron" in task.options:
+            await _apply_schedule(db, task)
+        if (letters := task.topic + SUFFIX) in served and letters not in topics:
+            with _needs_administer(f"create {letters}", ["topic", "create", letters], {}):
+                await db.create_topic(letters, topic.partitions, exist_ok=True)
+
+    await each(declare_task, list(tasks.values()))
+    timed = {topic for topic, task in tasks.items() if "cron" in task.options}
+    untimed = [name for name in topics if name.startswith(f"{app}.") and name not in timed]
+    await each(partial(_warn_of_schedule, db, app), untimed if served else [])
 
 
-async def _apply_schedules(
-    db: Client, app: str, tasks: Mapping[str, Declaration], served: Collection[str]
-) -> None:
-    schedules = {one.name: one async for one in db.schedules.list()}
-    for topic in served:
-        if topic in tasks and "cron" in tasks[topic].options:
-            await _apply_schedule(db, tasks[topic], schedules.get(topic))
-    for name, one in schedules.items():
-        is_own = name == one.topic and one.meta.get("task") == name.removeprefix(f"{app}.") != name
-        if is_own and (name not in tasks or "cron" not in tasks[name].options):
-            log.warning(
-                "no task in this code has the schedule %s, which goes on sending jobs; if no other"
-                " version needs it, run: chronos schedule delete %s",
-                name,
-                name,
-            )
+async def _schedule(db: Client, name: str) -> Schedule | None:
+    with suppress(NotFound, AuthError):
+        return await db.schedules.get(name)
+    return None
+
+
+async def _warn_of_schedule(db: Client, app: str, name: str) -> None:
+    stored = await _schedule(db, name)
+    if stored is not None and stored.meta.get("task") == name.removeprefix(f"{app}."):
+        log.warning(
+            "no task in this code has the schedule %s, which goes on sending jobs; if no other"
+            " version needs it, run: chronos schedule delete %s",
+            name,
+            name,
+        )
 
 
 async def _apply_policy(db: Client, task: Declaration, topic: TopicInfo) -> None:
@@ -90,8 +96,9 @@ async def _apply_policy(db: Client, task: Declaration, topic: TopicInfo) -> None
             await db.update_group(name, GROUP, reset=["handler_rate"])
 
 
-async def _apply_schedule(db: Client, task: Declaration, stored: Schedule | None) -> None:
+async def _apply_schedule(db: Client, task: Declaration) -> None:
     name = task.topic
+    stored = await _schedule(db, name)
     cron = task.options["cron"]
     zone = zone_name(task.options.get("tz", "UTC"))
     if stored and stored.cron in {cron, standard_cron(cron)} and stored.tz == zone:

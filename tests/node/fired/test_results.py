@@ -7,9 +7,10 @@ from chronosdb.client import Conflict, InvalidArgument, Worker
 from chronosdb.node.partition.stored import records
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
+from tests.node.backup.support import source
 from tests.node.fired.reporting import MOVES, STAYS, leader, start_acked, told
 from tests.node.fired.support import CANARY, consume, finished, holders, outcome, queue_up
-from tests.node.partition.support import KB, SMALL, fill_up
+from tests.node.partition.support import KB, NODE, SHORT, SMALL, days, fill_up, restart_and_wait
 from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.in_process import topic_broker
 from tests.support.partition_log import open_log
@@ -272,3 +273,26 @@ async def test_progress_has_a_limit(db):
     async with consume(db) as events:
         with pytest.raises(InvalidArgument, match="limit is 4096"):
             (await anext(events)).progress("x" * MAX_PROGRESS_BYTES)
+
+
+@pytest.mark.long
+async def test_a_result_survives_a_restore(clock):
+    async with source(clock) as (_, db, vault):
+        await finish_one(db, [1])
+        await vault.create(db)
+    async with vault.restored() as db:
+        assert (await outcome(db)).result == [1]
+
+
+@pytest.mark.long
+async def test_a_result_survives_a_rebuild_and_follows_retention(clock):
+    async with topic_broker(clock, topic=SHORT, **NODE) as (node, raw):
+        async with node.library() as db:
+            await finish_one(db, CANARY.decode())
+        await restart_and_wait(node, raw, "views deleted")
+        async with node.library() as db:
+            assert (await outcome(db)).result == CANARY.decode()
+            await db.delete_group("t", "g")
+        await days(node, raw, 7)
+        assert list(leader(node).outcomes._store.scan(b"job:", b"job;")) == []
+        assert not holders(node, CANARY)
