@@ -286,7 +286,8 @@ async def test_a_result_survives_a_restore(clock):
 
 @pytest.mark.long
 async def test_a_result_survives_a_rebuild_and_follows_retention(clock):
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, raw):
+    settings = NODE | {"segment_bytes": 64 * KB}
+    async with topic_broker(clock, topic=SHORT, **settings) as (node, raw):
         async with node.library() as db:
             await finish_one(db, CANARY.decode())
         await restart_and_wait(node, raw, "views deleted")
@@ -295,4 +296,4 @@ async def test_a_result_survives_a_rebuild_and_follows_retention(clock):
             await db.delete_group("t", "g")
         await days(node, raw, 7)
         assert list(leader(node).outcomes._store.scan(b"job:", b"job;")) == []
-        assert not holders(node, CANARY)
+        assert holders(node) == []

@@ -194,7 +194,7 @@ class _Report:
         """Return an attempt as this cluster can store it."""
         if self._leader.feature_level < FeatureLevel.V9:
             return one.before_level_9()
-        most = self._group.host.record_bytes - _SPARE_BYTES
+        most = max(0, self._group.host.record_bytes - _SPARE_BYTES)
         if 4 * len(one.result_json) > most and len(one.result_json.encode()) > most:
             return one.without_result(f"the node's segment_bytes allows only {most} bytes")
         return one
