@@ -390,11 +390,14 @@ async def test_slow_requests_hold_up_no_renewal(clock):
         await client.publish(event("job"))
         await client.subscribe()
         job = await client.next_event()
-        with node.threads.held("sync"):
+        with node.threads.held("_write"):
             for number in range(40):
-                await client.post(m.CreateTopic(9000 + number, f"t{number}", 1, {}))
+                request = NEW_WORK["Transact"]("t", f"e{number}")
+                await client.post(replace(request, request=9000 + number))
             with trio.fail_after(1):
                 await client.extend(job, 10_000)
+            with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+                await client.reply(9000)
         for number in range(40):
             await client.reply(9000 + number)
 
