@@ -275,6 +275,14 @@ async def test_progress_has_a_limit(db):
             (await anext(events)).progress("x" * MAX_PROGRESS_BYTES)
 
 
+@pytest.mark.parametrize("how", ["report", "early", "transaction"])
+async def test_a_groups_history_keeps_the_result(db, how):
+    await db.create_group("t", "g", mode="shared")
+    await db.update_group("t", "g", history=True)
+    await finish_one(db, 1, how)
+    assert (await outcome(db)).result == 1
+
+
 @pytest.mark.long
 async def test_a_result_survives_a_restore(clock):
     async with source(clock) as (_, db, vault):

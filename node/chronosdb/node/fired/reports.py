@@ -208,8 +208,11 @@ class _Report:
         if one.ended_as == "running":  # Unless this is its ack, its worker has come back.
             is_news = self._is_open(one) or (last is not None and last.outcome == "lost")
             return _note(self._group.name, self.worker, one) if is_news else None
-        if one.ended_as == "succeeded" and not (one.result_json or one.was_acked or last):
-            return None  # The ack says that by itself.
+        if one.ended_as == "succeeded" and not one.result_json:
+            # The ack says that by itself, or a note does whose result must stay.
+            is_noted = last and last.outcome == "succeeded" and last.noted[0] == one.attempt
+            if is_noted or not (one.was_acked or last):
+                return None
         host = self._group.host
         # An erasure withdraws its events, and removes only the texts that precede it (I25).
         if host.withdrawn(*_run(one)) or not host.committer.has_space():
