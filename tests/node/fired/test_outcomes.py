@@ -350,7 +350,7 @@ async def test_a_range_is_read_with_its_outcomes(node, db):
         node.node.service._backend.stories, leader(node), range(1, 150), (), with_durations=True
     )
     assert [n for n, one in found.items() if one.outcome != "succeeded"] == [50, 100, 149]
-    assert [len(one.durations_ms) for one in found.values()] == [1] * 148 + [0]
+    assert [len(one.attempts) for one in found.values()] == [1] * 148 + [0]
 
 
 async def test_an_attempt_of_a_busy_group_takes_under_100_bytes(autojump_clock):

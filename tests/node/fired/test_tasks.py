@@ -8,6 +8,7 @@ import trio
 from chronosdb.client import CancelPeriod, Conflict, Event, InvalidArgument
 from chronosdb.node.frontends.http import searching
 from chronosdb.node.partition import pending
+from chronosdb.node.peers.task_messages import Tally
 from tests.node.fired.support import anywhere, consume, drained
 from tests.support.feature_levels import NAMES, mixed
 from tests.support.http_api import Api, everywhere, ids
@@ -204,6 +205,8 @@ async def test_fired_events_have_outcomes_and_a_table(autojump_clock, start):
             ("mail", 2, {"succeeded": 2}),
         ]
         assert 2000 <= table["tasks"][2]["mean_ms"] <= table["tasks"][2]["max_ms"] < 3000
+        assert table["tasks"][2]["p95_ms"] == table["tasks"][2]["max_ms"]
+        assert table["tasks"][2]["mean_wait_ms"] is not None
         assert not table["more"]
         letters = await api.pages("/topics/t/dead-letters", "dead_letters", task="bill")
         assert [one["task"] for one in letters] == ["bill"]
@@ -252,3 +255,24 @@ async def test_a_search_decodes_only_events_with_the_plain_part_of_its_text(node
     await db.publish_many("t", [Event(payload=name.encode()) for name in ("Köln", "Keller")])
     await Api(node).pages("/topics/t/replay", contains="Müller")
     assert [raw[-6:] for raw in decoded] == [b"Keller"]
+
+
+def test_a_percentile_of_merged_tallies_is_at_most_an_eighth_too_high():
+    parts = [Tally(), Tally()]
+    for duration_ms in range(1, 1001):
+        parts[duration_ms % 2].add_duration(duration_ms)
+    parts[0].add(parts[1])
+    assert 950 <= parts[0].p95_ms <= 950 * 9 / 8
+    assert len(parts[0].durations) < 100
+
+
+async def test_the_table_has_the_time_until_the_first_attempt(node, db):
+    await db.create_group("t", "g", mode="shared")
+    await db.update_group("t", "g", history=True)
+    await db.publish("t", b"", after=5)
+    await trio.sleep(12)
+    async with db.consume("t", group="g", mode="shared") as events:
+        await (await anext(events)).ack()
+    await trio.sleep(1)
+    [row] = (await Api(node).get("/topics/t/tasks"))["tasks"]
+    assert round(row["mean_wait_ms"] / 1000) == 7

@@ -15,7 +15,7 @@ from chronosdb.node.partition.views.outcomes import BLOCK, Mark
 from chronosdb.node.peers.task_messages import FindFailures, JobOutcome, Results, Stretch
 from chronosdb.wire.causes import cause_of
 from chronosdb.wire.choices import JobStatus
-from chronosdb.wire.messages import FailedAttempt
+from chronosdb.wire.messages import Attempt, FailedAttempt
 from chronosdb.wire.statuses import STATUSES
 
 _URGENCY: Final = {status: n for n, status in enumerate(STATUSES)}
@@ -34,8 +34,8 @@ class Finished(NamedTuple):
     status: JobStatus
     #: The last failure in the group that has this status, unless the job has succeeded since.
     failure: Mark | None
-    #: Those of its attempts in all groups, if they were asked for.
-    durations_ms: list[int]
+    #: Its attempts in all groups, if they were asked for.
+    attempts: list[Attempt]
 
     @property
     def outcome(self) -> JobOutcome:
@@ -124,8 +124,7 @@ async def read_finished(
         if with_durations:
             marked = [(at, own) for at in step for own in marks.get(at, {}).values()]
             for (_, at), attempts in (await read_attempts(leader, marked)).items():
-                known = (one.duration_ms for one in attempts if one.duration_ms is not None)
-                found[at].durations_ms.extend(known)
+                found[at].attempts.extend(attempts)
     return found
 
 

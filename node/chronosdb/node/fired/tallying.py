@@ -41,11 +41,11 @@ async def tally(
                 stories, leader, list(names), kafka_groups, with_durations=True
             )
             await leader.give_way()
-            for position, name in names.items():
+            for position, (name, due_ms) in names.items():
                 if name not in by_task and len(by_task) < _NAMES_MAX:
                     by_task[name] = Tally()
                 if name in by_task:
-                    _count(leader, by_task[name], finished[position])
+                    _count(leader, by_task[name], finished[position], due_ms)
                 else:
                     uncounted += 1
     left_out = sample.gaps(runs[0][0], end) if runs else ()
@@ -102,25 +102,29 @@ async def _deleted_until(leader: Partition, since_ms: int) -> int | None:
     return begins_ms if begins_ms > since_ms else None
 
 
-async def _names(leader: Partition, start: int, stop: int) -> tuple[dict[int, str], int]:
-    """Return the names at the first positions of a range, and where the read has stopped."""
+async def _names(
+    leader: Partition, start: int, stop: int
+) -> tuple[dict[int, tuple[str, int]], int]:
+    """Return the names and due times at a range's first positions, and where the read has stopped."""
     due, pages = await leader.events.bulk.at_positions([(start, stop)], STEP_BYTES, skip_lost=True)
     names = [task_of(page.batch.meta(i)) for page in pages for i in range(page.batch.count)]
     is_hidden = leader.history().state.hidden.offsets.mask(due.offsets)
     shown = {
-        start + i: name or ""
+        start + i: (name or "", due.due_ms.item(i))
         for i, name in enumerate(names)
         if not is_hidden[i] and leader.may_show(due.offsets.item(i))
     }
     return shown, start + len(names)
 
 
-def _count(leader: Partition, row: Tally, event: Finished) -> None:
+def _count(leader: Partition, row: Tally, event: Finished, due_ms: int) -> None:
     row.outcomes[event.outcome] = row.outcomes.get(event.outcome, 0) + 1
     row.statuses[event.status] = row.statuses.get(event.status, 0) + 1
     if event.status in FAILURES and event.failure and (failed_ms := event.failure.noted[1]):
         row.failed_ms = max(row.failed_ms, leader.times.to_clock(failed_ms))
-    if event.durations_ms:
-        row.timed += len(event.durations_ms)
-        row.total_ms += sum(event.durations_ms)
-        row.max_ms = max(row.max_ms, *event.durations_ms)
+    for attempt in event.attempts:
+        if attempt.duration_ms is not None:
+            row.add_duration(attempt.duration_ms)
+        if attempt.attempt == 1 and attempt.started_ts:
+            row.started += 1
+            row.waited_ms += max(0, attempt.started_ts - due_ms)

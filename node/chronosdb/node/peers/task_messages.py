@@ -94,6 +94,28 @@ class Tally(Struct, array_like=True):
     statuses: dict[JobStatus, Count] = field(default_factory=dict)
     #: When the last of them has failed or was lost, or 0. They omit this too.
     failed_ms: Millis = 0
+    #: Nor do they count the durations by their value, rounded up by at most an eighth.
+    durations: dict[Count, Count] = field(default_factory=dict)
+    #: Or the first attempts, and for how long these had been due in all.
+    started: Count = 0
+    waited_ms: Count = 0
+
+    @property
+    def p95_ms(self) -> int | None:
+        """The duration that 95 % of the attempts have kept to, if that is known."""
+        left = sum(self.durations.values()) // 20
+        for duration_ms, count in sorted(self.durations.items(), reverse=True):
+            if (left := left - count) < 0:
+                return min(duration_ms, self.max_ms)
+        return None
+
+    def add_duration(self, duration_ms: int) -> None:
+        """Count an attempt's duration."""
+        self.timed += 1
+        self.total_ms += duration_ms
+        self.max_ms = max(self.max_ms, duration_ms)
+        bound_ms = duration_ms + -duration_ms % (1 << max(0, duration_ms.bit_length() - 4))
+        self.durations[bound_ms] = self.durations.get(bound_ms, 0) + 1
 
     def add(self, other: Tally) -> None:
         """Include another tally in this one."""
@@ -101,6 +123,10 @@ class Tally(Struct, array_like=True):
             self.outcomes[outcome] = self.outcomes.get(outcome, 0) + count
         for status, count in other.statuses.items():
             self.statuses[status] = self.statuses.get(status, 0) + count
+        for duration_ms, count in other.durations.items():
+            self.durations[duration_ms] = self.durations.get(duration_ms, 0) + count
+        self.started += other.started
+        self.waited_ms += other.waited_ms
         self.failed_ms = max(self.failed_ms, other.failed_ms)
         self.timed += other.timed
         self.total_ms += other.total_ms

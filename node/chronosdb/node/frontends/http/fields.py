@@ -111,6 +111,8 @@ _TASKS: Final = {
     "TaskRuns.outcomes": "Their number for each outcome.",
     "TaskRuns.mean_ms": "The mean duration of their attempts; null if none is known.",
     "TaskRuns.max_ms": "The longest of those durations.",
+    "TaskRuns.p95_ms": "Their 95th percentile, which may be up to an eighth too high.",
+    "TaskRuns.mean_wait_ms": "The mean time from an event's due time to its first attempt's start.",
     "TaskTable.since_ts": "The start of the period that is counted, in epoch ms.",
     "TaskTable.until_ts": "Its end, in epoch ms.",
     "TaskTable.more": "Whether older events of the requested period may have been left out.",

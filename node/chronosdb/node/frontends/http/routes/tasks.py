@@ -37,7 +37,7 @@ class TaskQuery(Input):
 class TaskRuns(Output):
     """The fired events of one name, which is null for those without the header `task`.
 
-    The durations are those of attempts, and need the group setting `history`.
+    The durations and waits are those of attempts, and need the group setting `history`.
     """
 
     task: str | None
@@ -47,6 +47,8 @@ class TaskRuns(Output):
     max_ms: int | None
     statuses: dict[JobStatus, int]
     last_failure_ts: int | None
+    p95_ms: int | None
+    mean_wait_ms: int | None
 
 
 class TaskTable(Output):
@@ -105,9 +107,9 @@ def _row(name: str, tally: Tally) -> TaskRuns:
     runs = sum(tally.outcomes.values())
     mean_ms = tally.total_ms // tally.timed if tally.timed else None
     max_ms = tally.max_ms if tally.timed else None
-    return TaskRuns(
-        name or None, runs, tally.outcomes, mean_ms, max_ms, tally.statuses, tally.failed_ms or None
-    )
+    wait_ms = tally.waited_ms // tally.started if tally.started else None
+    later = tally.statuses, tally.failed_ms or None, tally.p95_ms, wait_ms
+    return TaskRuns(name or None, runs, tally.outcomes, mean_ms, max_ms, *later)
 
 
 def _rank(row: TaskRuns) -> tuple[int, int, int, str]:

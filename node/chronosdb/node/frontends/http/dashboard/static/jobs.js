@@ -34,6 +34,7 @@ const ROWS_OF_EACH = 10;
 const REST = 50;
 /** The statuses that have a column, and whether they keep it if no job has them. */
 const COLUMNS = { succeeded: true, failed: true, lost: false, running: true, retrying: false, waiting: true };
+const TIMES = { mean_wait_ms: "Mean wait", mean_ms: "Mean time", p95_ms: "p95", max_ms: "Longest" };
 /** The end of the name of a Celery queue's topic for a band of priorities. */
 const BAND = /__p(\d+)$/;
 
@@ -178,8 +179,11 @@ function columns(rows, hasBands) {
     ...(rows.some((row) => others(row).length) ? [["Other endings", others]] : []),
     ["Failure rate", (row) => orNone(failedShare(row), percent), "number"],
     ["Last failure", (row) => orNone(row.last_failure_ts, fromNow), "number"],
-    ["Mean time", (row) => took(row.mean_ms), "number"],
-    ["Longest", (row) => took(row.max_ms), "number"],
+    ...(rows.some((row) => row.max_ms !== null) ? Object.entries(TIMES) : []).map(([field, title]) => [
+      title,
+      (row) => took(row[field]),
+      "number",
+    ]),
     ["", pending, "actions"],
   ];
 }
