@@ -27,19 +27,23 @@ from chronosdb.wire import messages as m
 #: How many of the latest FIRE records are searched, and the most events that one may have.
 _RECORDS: Final = 8
 _EVENTS: Final = 256
+#: The largest event that a waiter keeps in memory.
+_EVENT_BYTES: Final = 2048
 
 
 @final
 class ShortWait(Waiter):
     """A wait for a job's first attempt. `then` gets its story, or None if that must be read."""
 
-    def __init__(self, leader: Partition, request: m.GetStory, firing: Firing, due_ms: int) -> None:
-        assert request.offset is not None
-        super().__init__(request.offset, request.group, inf)
+    def __init__(
+        self, leader: Partition, request: m.GetStory, firing: Firing, event: m.GetReply
+    ) -> None:
+        super().__init__(event.offset, request.group, inf)
         self.firing = firing
         self.then: Callable[[m.StoryReply | None], None]
         self._leader = leader
-        self._due_ms = due_ms
+        #: Encoded while the job runs, so that the answer does not wait for that.
+        self._event = event
         self._result = ""
         #: Whether nothing but an ack and a result has concerned the job.
         self._is_plain = True
@@ -59,15 +63,17 @@ class ShortWait(Waiter):
             return None
         if (fired := _recent_firing(leader, offset)) is None:
             return None
-        at = fired[0].position
-        saved = leader.groups[name]
+        firing, due_ms = fired
+        at = firing.position
         is_first = any(lease.attempt == 1 for *_, lease in queue.leases(at, at + 1))
-        has_past = not is_first or at in saved.stopping or at in leader.outcomes.withdrawn
-        return (
-            None
-            if has_past or not leader.deliveries.holds.may_send()
-            else cls(leader, request, *fired)
+        has_past = not is_first or at in leader.groups[name].stopping
+        if has_past or at in leader.outcomes.withdrawn or not leader.deliveries.holds.may_send():
+            return None
+        found = Found(
+            EventState.FIRED, offset, None if due_ms == batch.due[event.start] else due_ms
         )
+        reply = encode_event(leader, found, event)
+        return cls(leader, request, firing, reply) if len(reply.batch) <= _EVENT_BYTES else None
 
     @override
     def concern(self, part: Record | None) -> None:
@@ -93,20 +99,16 @@ class ShortWait(Waiter):
         if group is None or group.keeps_history or not leader.may_show(self.offset):
             self.then(None)
         elif (state := settled_state(leader, name, position, ())) is not None:
-            event = leader.events.cached.event(self.offset)
-            if event is None or state != "acked" or (group.gate is not None and group.gate.paused):
+            if state != "acked" or (group.gate is not None and group.gate.paused):
                 self.then(None)
                 return
-            is_moved = self._due_ms != event.stored.batch.due[event.start]
-            found = Found(EventState.FIRED, self.offset, self._due_ms if is_moved else None)
             result = self._result
             outcome = m.GroupOutcome(
                 name, "acked", result_json=result or None, result_bytes=len(result.encode())
             )
             outcomes = [with_status(outcome, status_of(leader, name, position, state, ()))]
             when_ms = leader.times.to_clock(fired_ms)
-            reply = encode_event(leader, found, event)
-            self.then(m.StoryReply(NO_REQUEST, reply, position, when_ms, False, outcomes))
+            self.then(m.StoryReply(NO_REQUEST, self._event, position, when_ms, False, outcomes))
 
 
 def _recent_firing(leader: Partition, offset: int) -> tuple[Firing, int] | None:

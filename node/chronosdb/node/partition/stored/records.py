@@ -166,12 +166,11 @@ class FailureNote(msgspec.Struct, frozen=True, array_like=True):
     @property
     def nbytes(self) -> int:
         """An upper bound on the size of its record."""
-        error = self.error or ErrorTrace()
-        texts = self.reason, self.result, *msgspec.structs.astuple(error)
-        sizes = (len(text) if text.isascii() else len(text.encode()) for text in texts)
-        return (
-            (_NOTE_BYTES if self.worker is None else 8 * _NOTE_BYTES) + len(self.runs) + sum(sizes)
-        )
+        text = self.reason + self.result
+        if self.error is not None:
+            text += "".join(msgspec.structs.astuple(self.error))
+        size = len(text) if text.isascii() else len(text.encode())
+        return (_NOTE_BYTES if self.worker is None else 8 * _NOTE_BYTES) + len(self.runs) + size
 
     @property
     def stored_fields(self) -> tuple[object, ...]:
