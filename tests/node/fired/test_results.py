@@ -283,6 +283,19 @@ async def test_a_groups_history_keeps_the_result(db, how):
     assert (await outcome(db)).result == 1
 
 
+@pytest.mark.parametrize(
+    "later",
+    [{"ended_as": "failed"}, {"ended_as": "succeeded", "result": 8}, {"ended_as": "ignored"}],
+)
+async def test_a_further_report_does_not_replace_a_success(db, later):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        (event := await anext(events)).report("succeeded", result=7)
+        await trio.sleep(1)
+        event.report(**later)
+    assert (await told(db)).result == 7
+
+
 @pytest.mark.long
 async def test_a_result_survives_a_restore(clock):
     async with source(clock) as (_, db, vault):

@@ -230,7 +230,7 @@ class _Report:
         }:
             return True
         if (last := deciding_mark(marks)) is not None:
-            return last.noted[0] > one.attempt
+            return last.noted[0] > one.attempt or _has_ended(one, last)
         if one.was_acked:
             return False
         # A plain ack has no attempt number. But it is not this worker's, or this attempt has failed.
@@ -295,6 +295,15 @@ class _Report:
 def _changes_status(one: m.Reported) -> bool:
     """Tell whether a report says more than a job's progress, or the times of a failed attempt."""
     return one.was_acked if one.ended_as == "running" else one.ended_as in (*ENDINGS, "unknown")
+
+
+def _has_ended(one: m.Reported, last: Mark) -> bool:
+    """Tell whether an attempt has its ending already, which a further report does not replace."""
+    if last.noted[0] != one.attempt or last.outcome not in ENDINGS:
+        return False
+    adds_result = last.outcome == "succeeded" and one.result_json and not last.has_result
+    # Version 0.11.0 lets a worker correct the kind of its failure.
+    return not (adds_result or {last.outcome, one.ended_as} <= set(FAILED_OUTCOMES))
 
 
 def _run(one: m.Reported) -> Run:
