@@ -92,6 +92,27 @@ async def test_processes_are_replaced_and_drain_on_a_signal_to_the_group(site) -
     assert (await db.groups("jobs"))[0].lag == 41 - ended
 
 
+CRASHING = """
+import os
+from chronosdb.tasks import Tasks
+
+jobs = Tasks("app")
+jobs.task(name="crash", max_attempts=2)(lambda: os._exit(1))
+"""
+
+
+@pytest.mark.soak
+async def test_a_job_that_crashes_its_processes_does_not_end_the_command(site, tmp_path) -> None:
+    (db, start) = site
+    (tmp_path / "app.py").write_text(CRASHING)
+    await db.create_topic("app.crash")
+    await db.create_group("app.crash", "tasks")
+    await db.update_group("app.crash", "tasks", reconnect_grace_ms=0)
+    await db.publish("app.crash", json={}, message_id="a")
+    with start("app:jobs --processes 2"):
+        assert (await db.wait("app.crash", "a", timeout=90)).status == "failed"
+
+
 @pytest.mark.soak
 async def test_processes_that_cannot_start_end_the_command(site) -> None:
     with site[1]("app --processes 2") as worker:

@@ -28,7 +28,7 @@ from chronosdb.wire.statuses import has_ended
     is_flag=False,
     flag_value=math.inf,
     metavar="[DURATION]",
-    help="Wait until the job has ended, or for at most this long.",
+    help="Wait until the job has ended, or for at most this long. Without a duration, put it last.",
 )
 @pass_app
 def get(

@@ -131,6 +131,8 @@ class Supervisor:
         self._now = current_token().backend_class.current_time
         #: Set once every handler has joined its group.
         self.ready = anyio.Event()
+        #: Called then, before the first call of a handler.
+        self.on_ready: Callable[[], None] = lambda: None
         self._stopping = anyio.Event()
         #: Set by `stop`, which can end the subscriptions before the event loop sets `_stopping`.
         self._is_stop_requested = False
@@ -210,6 +212,7 @@ class Supervisor:
                 if not handler.threaded and not all(map(is_async, self._middleware)):
                     log.warning("`def` middleware skips the `async def` handler %s", handler.name)
             self.ready.set()
+            self.on_ready()
             if not self._stopping.is_set():
                 with self._scope:
                     await self._consume()

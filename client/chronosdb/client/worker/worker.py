@@ -218,6 +218,7 @@ class Worker:
         max_events: int | None = None,
         on_call: Callable[[CallReport], None] | None = None,
         busy_wait: Duration | None = None,
+        on_ready: Callable[[], None] | None = None,
     ) -> None:
         """Handle events until `stop` is called or SIGTERM arrives, then drain and return.
 
@@ -226,6 +227,7 @@ class Worker:
         after `max_events` calls. `on_call` receives a report of each call, on the event loop and
         with the call's context variables. Joining waits five minutes for a node that is busy but
         answers. `busy_wait` replaces that time, and also applies to a node that is silent.
+        `on_ready` is called once all groups are joined, before any handler.
 
         Raises:
             ChronosError: a group could not be joined, or a subscription failed permanently.
@@ -238,6 +240,7 @@ class Worker:
             self._supervised(db, max_events, on_call) as supervisor,
             on_signals(TERMINATION, supervisor.stop) if signals else nullcontext(),
         ):
+            supervisor.on_ready = on_ready or supervisor.on_ready
             async with self._lifespan(db):
                 await supervisor.run(list(self._handlers.values()), wait_s)
 

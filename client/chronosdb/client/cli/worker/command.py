@@ -67,7 +67,7 @@ from chronosdb.client.cli.worker.process import Options, WorkerProcess
     type=click.IntRange(1, 256),
     default=1,
     metavar="N",
-    help="Run N processes, such as one per core, and replace any that ends.",
+    help="Run N processes, such as one per core. With several, replace any that ends.",
 )
 @click.option("--http", metavar="HOST:PORT", help="Serve /health and Prometheus /metrics.")
 @click.option(

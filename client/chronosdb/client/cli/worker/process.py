@@ -117,6 +117,7 @@ class WorkerProcess:
                     max_events=self._options.max_events,
                     on_call=self.on_call,
                     busy_wait=0,  # `run` tries again, and reports that once.
+                    on_ready=self._note_start,
                 )
         except ChronosError:
             raise
@@ -128,6 +129,11 @@ class WorkerProcess:
         finally:
             faulthandler.cancel_dump_traceback_later()
 
+    def _note_start(self) -> None:
+        """Report the start before any job, whose crash would otherwise look like a failure to start."""
+        self.started = True
+        self.on_status(self._worker.status())
+
     async def _watch(self) -> None:
         """Report the status, and keep the watchdog from ending the process while it works.
 
@@ -136,7 +142,6 @@ class WorkerProcess:
         was_stuck = False
         while True:
             status = self._worker.status()
-            self.started |= status.ready
             limit_s = status.timeout_s + _WATCHDOG_MARGIN_S
             if not status.ready:
                 faulthandler.cancel_dump_traceback_later()
@@ -148,7 +153,7 @@ class WorkerProcess:
                 log.error("a call ignores its timeout; unless it ends, exiting in %g s", limit_s)
             was_stuck = status.stuck
             self.on_status(status)
-            await anyio.sleep(_CHECK_S if self.started else _STARTING_S)
+            await anyio.sleep(_CHECK_S if status.ready else _STARTING_S)
 
 
 def configure_logging(app: App, options: Options) -> None:
