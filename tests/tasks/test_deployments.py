@@ -9,6 +9,7 @@ import trio
 
 from chronosdb.client import AuthError, Conflict, InvalidArgument
 from chronosdb.tasks import JobFailed, Tasks
+from tests.support.feature_levels import NAMES, mixed
 from tests.support.secured import secured_broker, token_of
 from tests.tidy.commands import problem
 
@@ -103,6 +104,28 @@ async def test_a_waiting_job_gets_a_new_parameters_default(db):
         job = await pay.send(5)
         async with version(newer)[0].running(db):
             assert await job.result() == 15
+
+
+async def test_a_result_of_an_earlier_type_keeps_its_status(db):
+    async def as_text(cents: int = 1) -> str:
+        return str(cents)
+
+    old, pay = version()
+    async with old.running(db):
+        await (await pay.using(message_id="a").send(5)).result()
+    new, pay = version(as_text)
+    async with new.running(db):
+        assert (await pay.job("a").status()).state == "succeeded"
+        with pytest.raises(ValueError, match="does not fit its type"):
+            await pay.job("a").result()
+
+
+@pytest.mark.long
+async def test_tasks_say_that_the_nodes_are_too_old(autojump_clock):
+    async with mixed(autojump_clock, NAMES, level=8) as nodes, nodes.library() as db:
+        with pytest.raises(Conflict, match="tasks need feature level 9") as refusal:
+            await start(db)
+    assert problem(shlex.split(refusal.value.message.split("`")[1])) is None
 
 
 async def test_an_old_worker_leaves_a_new_argument_to_a_new_one(db):

@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from chronosdb.client import Delivery, InvalidArgument, NotFound, Reject
+from chronosdb.client import Conflict, Delivery, InvalidArgument, NotFound, Reject
 from chronosdb.tasks import JobFailed, JobTimeout, Status, current_event, progress, transaction
 
 
@@ -132,6 +132,41 @@ async def test_a_result_that_cannot_be_stored_fails_without_a_second_run(jobs, d
             await (await make.send()).result()
         await trio.sleep(100)
     assert runs == [1]
+
+
+async def test_a_result_of_the_wrong_type_fails_its_job(jobs, db):
+    @jobs.task
+    async def count() -> int:
+        return None
+
+    async with jobs.running(db):
+        with pytest.raises(JobFailed, match="does not fit its type"):
+            await (await count.send()).result(timeout=1)
+
+
+@pytest.mark.parametrize(("text", "data"), [(b"ab", b"ab"), ("abcd", "abcd")])
+async def test_text_and_bytes_are_not_taken_for_each_other(jobs, db, text, data):
+    @jobs.task
+    async def store(text: str, data: bytes): ...
+
+    async with jobs.running(db):
+        with pytest.raises(InvalidArgument, match="must be"):
+            await store.send(text, data)
+
+
+async def test_a_taken_id_in_a_transaction_does_not_show_the_other_jobs_result(jobs, db, double):
+    async with jobs.running(db):
+        await (await double.using(message_id="a").send(1)).result()
+        async with db.transaction() as tx:
+            job = double.using(message_id="a").send_in(tx, 2)
+        with pytest.raises(Conflict, match="other arguments"):
+            await job.result()
+
+
+async def test_only_the_first_cancel_finds_the_job_unfinished(jobs, db, double):
+    async with jobs.running(db):
+        await double.using(message_id="a", after=5).send(1)
+        assert [await double.job("a").cancel() for _ in range(2)] == [True, False]
 
 
 async def test_a_status_follows_its_job(jobs, db):

@@ -8,11 +8,11 @@ from contextlib import ExitStack
 from contextvars import ContextVar
 from typing import Any, Final
 
-from chronosdb.client import Delivery, InvalidArgument, Reject, RetryLater, Transaction
+from chronosdb.client import Delivery, Reject, RetryLater, Transaction
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.client.worker.signature import is_async
-from chronosdb.common.json_payload import progress_json
+from chronosdb.common.json_payload import progress_json, result_json
 from chronosdb.tasks.options import GROUP
 from chronosdb.tasks.signature import UNFIT, Signature, UnknownArgument
 
@@ -52,7 +52,7 @@ def current_event() -> Delivery | SyncDelivery:
 
 
 def transaction() -> Transaction:
-    """Return the running job's transaction, for `Task.send_in`.
+    """Return the running job's transaction, for `Task.send_in`. It needs no `with` block.
 
     It is committed with the job's result when the task returns, exactly once.
     """
@@ -77,7 +77,7 @@ def job_handler(function: Callable[..., Any], signature: Signature) -> Callable[
         except UNFIT as error:
             raise _refusal(event, error) from None
 
-    return _handler(function, arguments, has_result=signature.has_result)
+    return _handler(function, arguments, signature if signature.has_result else None)
 
 
 def hook_handler(function: Callable[..., Any], signature: Signature) -> Callable[[Any], object]:
@@ -92,7 +92,7 @@ def hook_handler(function: Callable[..., Any], signature: Signature) -> Callable
             log.error("no hook is called for job %r: %r", letter.meta["message_id"], str(error))
             return None
 
-    return _handler(function, arguments, has_result=False)
+    return _handler(function, arguments, None)
 
 
 def _refusal(event: Delivery, error: Exception) -> Exception:
@@ -105,15 +105,14 @@ def _refusal(event: Delivery, error: Exception) -> Exception:
 def _handler(
     function: Callable[..., Any],
     arguments: Callable[[Any], dict[str, Any] | None],
-    *,
-    has_result: bool,
+    returns: Signature | None,
 ) -> Callable[[Any], object]:
     async def on_loop(event: Delivery) -> None:
         if (given := arguments(event)) is None:
             return
         _call.set(call := [event])
         value = await function(**given)
-        if (has_result or len(call) > 1) and _end(call, value if has_result else None):
+        if (returns or len(call) > 1) and _end(call, value, returns):
             await call[1].__aexit__(None, None, None)
 
     def in_thread(event: SyncDelivery) -> object:
@@ -125,7 +124,7 @@ def _handler(
                 value = function(**given)
                 if inspect.iscoroutine(value):
                     return value  # The worker says what is wrong.
-                _end(call, value if has_result else None)
+                _end(call, value, returns)
             finally:
                 if len(call) > 1:
                     stack.push(call[1])
@@ -136,14 +135,18 @@ def _handler(
     return handler
 
 
-def _end(call: list[Any], value: object) -> bool:
+def _end(call: list[Any], value: object, returns: Signature | None) -> bool:
     """Hand a task's return value over, and return whether a transaction is to be committed."""
     event, *begun = call
+    if event.has_seen_stop and not begun:
+        return False
     try:
-        if begun:
-            begun[1].set_result(value)
-        elif value is not None and not event.has_seen_stop:
-            event.report("succeeded", result=value)
-    except InvalidArgument as error:
-        raise Reject(f"the task has run, but {error.message}") from None
+        if returns is not None:
+            returns.result(result_json(value))
+            if begun:
+                begun[1].set_result(value)
+            elif value is not None:
+                event.report("succeeded", result=value)
+    except ValueError as error:
+        raise Reject(f"the task has run, but {error}") from None
     return bool(begun)

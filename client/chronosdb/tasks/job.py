@@ -8,7 +8,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from chronosdb.client import ChronosError, NotFound, Story, Timeout
+from chronosdb.client import AuthError, ChronosError, NotFound, Story, Timeout
 from chronosdb.client.consuming.subscription import check_wait
 from chronosdb.tasks.links import Link, Links
 from chronosdb.tasks.options import GROUP
@@ -50,7 +50,7 @@ class Status(Generic[R_co]):
     #: What the running attempt has last passed to `progress`.
     progress: Any = None
     result: R_co | None = None
-    #: The reason of the last failure, unless the job has succeeded since.
+    #: The reason of the last failure. After a success, why the result cannot be decoded, if so.
     error: str | None = None
 
 
@@ -84,6 +84,7 @@ class Job(Generic[R_co]):
         Raises:
             JobFailed: it has ended in any other way, or does not exist.
             JobTimeout: it has not ended within `timeout`.
+            ValueError: it has succeeded, but its result is not of the task's present type.
         """
         return await self._result(check_wait(timeout), self._links.current())
 
@@ -94,7 +95,7 @@ class Job(Generic[R_co]):
     async def cancel(self, *, running: bool = True) -> bool:
         """Cancel the job and its retries, and return False if it had ended or is unknown.
 
-        With `running`, an attempt that has started is stopped too.
+        With `running`, an attempt that has started is told to stop too.
         """
         return await self._cancel(self._links.current(), running=running)
 
@@ -127,7 +128,10 @@ class Job(Generic[R_co]):
         if (outcome := story.of(GROUP)) is None:
             return Status("cancelled" if story.status == "cancelled" else "waiting")
         if outcome.status == "succeeded":
-            return Status("succeeded", result=self._signature.result(outcome.result_json))
+            try:
+                return Status("succeeded", result=self._signature.result(outcome.result_json))
+            except ValueError as unfit:  # Another version of the task has stored it.
+                return Status("succeeded", error=str(unfit))
         error = outcome.failures[-1].reason if outcome.failures else None
         return Status(outcome.status or "unknown", outcome.progress, error=error)
 
@@ -167,16 +171,20 @@ class Job(Generic[R_co]):
             why = f": {status.error}" if status.error else ""
             text = f"job {self.id!r} of {self.topic} has ended as {state}{why}"
             raise JobFailed(text, state, status.error)
+        if status.error is not None:
+            raise ValueError(status.error)
         return status.result  # type: ignore[return-value]
 
     async def _cancel(self, link: Link, *, running: bool) -> bool:
         try:
             await self._arrival(link, inf)
             # The id may belong to a later job by now.
-            if self._place and has_ended((await self._status(link)).state):
+            if has_ended((await self._status(link)).state):
                 return False
         except NotFound:
             return False
+        except AuthError:  # Cancelling needs only the grant `change`.
+            pass
         done = await link.db.cancel(
             self.topic, self.id, key=self.key, retries=True, running=running
         )

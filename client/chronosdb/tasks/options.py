@@ -8,6 +8,7 @@ from typing import Any, Final, TypedDict
 
 from chronosdb.client import InvalidArgument, check_timing
 from chronosdb.common.arguments import check_count, span_ms
+from chronosdb.common.controls import check_control
 from chronosdb.wire.choices import IfPending, Mode, Until
 from chronosdb.wire.event import Duration, Key, Meta, Time
 
@@ -88,6 +89,10 @@ class Declaration:
         }
         if policy["backoff_max_ms"] < first_ms:
             raise InvalidArgument(f"max_backoff of {name} must be at least its backoff")
-        if "cron" in options or "tz" in options:
-            check_timing(cron=options.get("cron"), tz=options.get("tz", "UTC"))
+        if "rate" in options:
+            check_control("rate", options["rate"], "rate")
+        if "cron" in options:
+            check_timing(cron=options["cron"], tz=options.get("tz", "UTC"))
+        elif "tz" in options:
+            raise InvalidArgument(f"tz of {name} has no effect without cron")
         return cls(topic, {"task": name}, policy, options)

@@ -43,14 +43,17 @@ class Signature:
         except TypeError as error:
             raise TypeError(f"cannot send {self._name}: {error}") from None
         try:
-            self.decode(payload := payload_of(None, arguments))
+            decoded = self.decode(payload := payload_of(None, arguments))
+            for name, value in decoded.items():  # JSON has one type for both.
+                if {type(value), type(arguments[name])} == {str, bytes}:
+                    raise ValueError(f"the argument {name!r} must be {type(value).__name__}")
         except UNFIT as error:
             raise InvalidArgument(f"cannot send {self._name}: {error}") from None
         return payload
 
     def decode(self, payload: bytes) -> dict[str, Any]:
         """Return the keyword arguments in a payload, or raise one of `UNFIT`."""
-        arguments: dict[str, Any] = _split(payload)
+        arguments: dict[str, Any] = _split(payload or b"{}")
         decoders = self._decoders
         for name, raw in arguments.items():
             try:

@@ -8,7 +8,7 @@ from typing import Any, Generic, ParamSpec, Unpack
 
 from typing_extensions import TypeVar
 
-from chronosdb.client import AuthError, NotFound, Story, Transaction
+from chronosdb.client import AuthError, Conflict, NotFound, Story, Transaction
 from chronosdb.tasks.declaring import create_topic
 from chronosdb.tasks.job import Job
 from chronosdb.tasks.links import Link, Links
@@ -66,7 +66,7 @@ class Sender(Generic[P, R]):
         """
         payload = self.signature.encode(args, kwargs)
         options = self._arguments
-        is_own: Callable[[Story], bool] = bool
+        is_own: Callable[[Story], bool] = partial(_has_payload, payload)
         if options.get("replace") or options.get("if_pending"):
             # Until the job arrives, its id names an earlier one.
             seams = self._links.seams()
@@ -123,6 +123,16 @@ class Task(Sender[P, R], Generic[P, R, C]):
         self.signature.check_hook(function)
         self.hook = function
         return function
+
+
+def _has_payload(payload: bytes, story: Story) -> bool:
+    """Raise Conflict, as `send` would have, if another job has the id."""
+    if story.event.payload != payload:
+        name = story.event.message_id
+        raise Conflict(
+            f"the job was not stored, because one with other arguments has the id {name!r}"
+        )
+    return True
 
 
 def _is_from(token: str, kept_from_ms: float | None, story: Story) -> bool:
