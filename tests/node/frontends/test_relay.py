@@ -301,7 +301,8 @@ async def test_a_failover_is_found_while_the_dead_entry_nodes_address_hangs(thre
             await db.publish("u", b"")
 
 
-@pytest.mark.parametrize("answer_s", [4, 1000], ids=["slow", "frozen"])
+# With the most jitter, the fourth extra try follows the first dial after 4.6 s.
+@pytest.mark.parametrize("answer_s", [4.7, 1000], ids=["slow", "frozen"])
 async def test_a_reconnect_makes_four_extra_tries_in_all(three, answer_s):
     dials = []
 
