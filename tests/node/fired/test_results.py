@@ -163,8 +163,8 @@ async def test_an_erasure_removes_results_and_admits_no_later_one(clock, how):
         await finish_one(db, "kept", how, "c", "other")
         await finish_one(db, CANARY.decode(), how)
         await queue_up(db, "b")
-        async with consume(db) as events:
-            event = await anext(events)
+        async with consume(db, reserves=how == "early") as events:
+            event = await (start_acked(events) if how == "early" else anext(events))
             assert holders(node)
             await db.erase("t", key="k")
             await finished(db)
