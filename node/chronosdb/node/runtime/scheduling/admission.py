@@ -309,7 +309,7 @@ class Gate:
     def still_admits(self, caller: Hashable, ticket: Ticket) -> bool:
         """Decide again on an admitted ticket, which may have waited on behind its connection's work.
 
-        A lane that sheds keeps that second queue within half of its caller's patience.
+        While its lane sheds load, a ticket is refused once it has waited half of its timeout.
         """
         now_s = self._admission.now_s()
         waited_s = now_s - ticket.since_s
