@@ -9,9 +9,10 @@ import pytest
 
 from tests.tidy.repository import ROOT, SEAMS, read
 
+PACKAGE_READMES = "node/chronosdb/**/README.md"
 DOCUMENTS = sorted(
     str(path.relative_to(ROOT))
-    for pattern in ("*.md", "docs/**/*.md", "*/README.md", "*/FORMAT.md")
+    for pattern in ("*.md", "docs/**/*.md", "*/README.md", "*/FORMAT.md", PACKAGE_READMES)
     for path in ROOT.glob(pattern)
 )
 NODE = ROOT / "node/chronosdb/node"
@@ -39,6 +40,11 @@ def test_relative_links_resolve(name: str) -> None:
 def test_the_node_readme_lists_every_package() -> None:
     listed = re.findall(r"^\| `(\w+)/`", read("node/README.md"), re.MULTILINE)
     assert sorted(listed) == sorted(path.parent.name for path in NODE.glob("*/__init__.py"))
+
+
+def test_the_node_readme_says_which_packages_have_a_readme() -> None:
+    listed = re.findall(r"^\| `(\w+)/` \|[^|]+\| \w", read("node/README.md"), re.MULTILINE)
+    assert sorted(listed) == sorted(path.parent.name for path in NODE.glob("*/README.md"))
 
 
 @pytest.mark.parametrize("path", SEAMS)

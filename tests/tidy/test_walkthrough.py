@@ -1,12 +1,15 @@
-"""The node's README names functions that exist."""
+"""The node's READMEs name functions that exist."""
 
 import re
+
+import pytest
 
 from tests.tidy.repository import read
 
 
-def test_each_step_of_an_event_names_its_function():
-    steps = re.findall(r"\| `(\S+\.py)` \| `(\w+)\.(\w+)` \|", read("node/README.md"))
+@pytest.mark.parametrize("page", ["node/README.md", "node/chronosdb/node/frontends/README.md"])
+def test_each_step_names_its_function(page):
+    steps = re.findall(r"\| `(\S+\.py)` \| `(\w+)\.(\w+)` \|", read(page))
     assert steps
     for path, owner, function in steps:
         source = read(f"node/chronosdb/node/{path}")

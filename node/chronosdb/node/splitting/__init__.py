@@ -1,1 +1,1 @@
-"""Splits a topic's partitions while it is in use; docs/architecture.md has the design."""
+"""Splits a topic's partitions while it is in use; its README.md has the design."""
