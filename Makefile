@@ -20,8 +20,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal overload torture mixed cluster-load outages restarts upgrade-test released compat lowest newest mutants lock typescript-types clean
 
-help: ## list these commands
-	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
+# A line that begins with "##@" is the heading of the targets below it.
+help:
+	@awk -F ':.*## ' '/^##@ /{printf "%s%s\n", gap, substr($$0, 5); gap = "\n"} /^[a-z-]+:.*## /{printf "  %-18s%s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # An update keeps the environment's Python: `venv` with another one would leave a mix of the two.
 $(RUNS): requirements-run.lock pyproject.toml
@@ -48,11 +49,25 @@ $(NEWEST)/.ready: pyproject.toml $(RUNS)
 	$(NEWEST)/bin/pip install --quiet --disable-pip-version-check --no-compile --group dev --editable .
 	touch $@
 
+##@ Try it
+
 demo: $(RUNS) ## run a node, fire events, kill -9 it and check the guarantees; then show the dashboard
 	if [ -t 1 ]; then $(BIN)/chronos demo --stay; else $(BIN)/chronos demo; fi
 
 cluster: $(RUNS) ## run three local nodes, kill -9 one and check for loss; Ctrl-C stops them
 	$(BIN)/chronos demo --cluster
+
+##@ Before a commit
+
+format: $(READY) ## fix formatting and imports
+	$(BIN)/ruff check --fix --exit-zero .
+	$(BIN)/ruff format .
+
+check: $(READY) ## check formatting, lint, types and import layers
+	$(BIN)/ruff format --check .
+	$(BIN)/ruff check .
+	$(BIN)/mypy
+	$(BIN)/lint-imports
 
 test: $(READY) ## run all tests except the long ones and the soak tests (under 5 minutes on two cores)
 	$(PYTEST) -m "not long and not soak"
@@ -63,27 +78,78 @@ test-fast: $(READY) ## run those of them that are outside the folders of real pr
 test-long: $(READY) ## run the tests that take over a quarter of a second (20 minutes), or a SHARE as for soak
 	$(PYTEST) -m "long and not soak" $(OF_SHARE)
 
-soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (about an hour), or share K of N: make soak SHARE="0 6"
-	$(PYTEST) -m soak $(OF_SHARE)
-
-check: $(READY) ## check formatting, lint, types and import layers
-	$(BIN)/ruff format --check .
-	$(BIN)/ruff check .
-	$(BIN)/mypy
-	$(BIN)/lint-imports
-
 platforms: $(READY) ## check the types for macOS and Windows, and run chronosdb.testing without what Windows lacks
 	$(BIN)/python -m tests.platforms
-
-format: $(READY) ## fix formatting and imports
-	$(BIN)/ruff check --fix --exit-zero .
-	$(BIN)/ruff format .
 
 docs: $(READY) ## build the manual into site/, and fail on a broken link
 	$(INSTALL) matplotlib
 	rm -rf site build/plots
 	for record in docs/measured/*.json; do $(BIN)/python -m bench plot $$record --to build/plots >/dev/null || exit; done
 	$(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees --fresh-env . site
+
+##@ Longer tests
+
+soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (about an hour), or share K of N: make soak SHARE="0 6"
+	$(PYTEST) -m soak $(OF_SHARE)
+
+mutants: $(READY) ## inject bugs one at a time and check that the tests catch each, or a SHARE
+	$(BIN)/python -m tests.mutants -j 2 --share $(or $(SHARE),0 1) --slowdown 4
+
+# The seeds of `make pairs SEED=7` begin at 7000.
+pairs: S := $(or $(SEED),1)
+pairs: $(READY) ## run a campaign of random programs, and fail if two features have never met (40 minutes; needs Node and redis-server)
+	npm ci --ignore-scripts --prefix client/typescript
+	$(BIN)/python -m tests.handlers --pairs -j 2 real:$(S)001..$(S)013 twin:$(S)000..$(S)005 cluster:$(S)000..$(S)049 crowd:$(S)000..$(S)034 strain:$(S)000..$(S)011 node:$(S)000..$(S)099
+
+ideal: $(READY) ## compare the waits of 200 workloads with an ideal queue's (6 minutes)
+	$(BIN)/python -m tests.ideal 1..200 -j 2
+
+overload: $(READY) ## judge an overloaded node against a plain queue, in 60 programs (4 minutes)
+	$(BIN)/python -m tests.overload 1..60
+
+##@ Fault injection
+
+prove: soak ## run the soak tests, then 9 minutes of fault injection: make prove MINUTES=3 SEED=7
+	$(BIN)/python -m tests.prove --minutes $(or $(MINUTES),9) --seed $(or $(SEED),1)
+
+campaign: $(READY) ## repeat the fault injection with successive seeds: make campaign HOURS=8
+	$(BIN)/python -m tests.prove --hours $(or $(HOURS),8) --seed $(or $(SEED),1)
+
+torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 and restart
+	$(BIN)/python -m tests.process.load --faults kill,startup --every 0.3 --minutes 0 --count 200
+
+mixed: $(READY) ## check a mixed workload under kills and restarts: make mixed MINUTES=30
+	$(BIN)/python -m tests.process.load --faults kill,startup,stop,views --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
+
+cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: make cluster-load MINUTES=30 SECURE=1
+	$(BIN)/python -m tests.process.load --nodes 3 --rate 5000 --every 15 --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1) $(if $(filter-out 0,$(SECURE)),--secure)
+
+outages: $(READY) ## let every kind of consumer meet every kind of outage (about 10 minutes)
+	$(BIN)/python -m tests.process.outages
+
+restarts: $(READY) ## restart each node in turn under all traffic, and check that nobody notices (about 12 minutes)
+	$(BIN)/python -m tests.process.outages.restarts
+
+##@ Compatibility
+
+released: $(READY) ## check that the data, interfaces and programs of every release still work (about 5 minutes)
+	$(BIN)/python -m tests.released
+
+compat: $(READY) ## run the released versions' own tests against this one (about 25 minutes)
+	$(BIN)/python -m tests.compat
+
+upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
+	$(BIN)/python -m tests.process.rolling_upgrade
+	$(BIN)/python -m tests.process.machine_upgrade
+
+lowest: $(READY) ## run each extra's tests on the lowest versions that it allows
+	$(BIN)/python -m tests.compat.lowest
+
+newest: $(NEWEST)/.ready ## test clients, workers and integrations on the image's Python with unlocked libraries, or a SHARE
+	$(subst $(BIN),$(NEWEST)/bin,$(PYTEST)) -m "not soak" $(OF_SHARE) $(addprefix tests/,client conformance contrib testing) \
+		$(wildcard tests/process/test_sync_*.py tests/process/test_worker_*.py)
+
+##@ Benchmarks
 
 bench: $(READY) ## measure ChronosDB and record the results in docs/measured/ (about two hours)
 	$(INSTALL) 'psycopg[binary]'
@@ -107,58 +173,7 @@ bench-bullmq: $(READY) ## compare the TypeScript worker with BullMQ; needs Node 
 	npm install --no-package-lock --ignore-scripts --prefix bench/node_js
 	$(BIN)/python -m bench bullmq
 
-mutants: $(READY) ## inject bugs one at a time and check that the tests catch each, or a SHARE
-	$(BIN)/python -m tests.mutants -j 2 --share $(or $(SHARE),0 1) --slowdown 4
-
-prove: soak ## run the soak tests, then 9 minutes of fault injection: make prove MINUTES=3 SEED=7
-	$(BIN)/python -m tests.prove --minutes $(or $(MINUTES),9) --seed $(or $(SEED),1)
-
-campaign: $(READY) ## repeat the fault injection with successive seeds: make campaign HOURS=8
-	$(BIN)/python -m tests.prove --hours $(or $(HOURS),8) --seed $(or $(SEED),1)
-
-# The seeds of `make pairs SEED=7` begin at 7000.
-pairs: S := $(or $(SEED),1)
-pairs: $(READY) ## run a campaign of random programs, and fail if two features have never met (40 minutes; needs Node and redis-server)
-	npm ci --ignore-scripts --prefix client/typescript
-	$(BIN)/python -m tests.handlers --pairs -j 2 real:$(S)001..$(S)013 twin:$(S)000..$(S)005 cluster:$(S)000..$(S)049 crowd:$(S)000..$(S)034 strain:$(S)000..$(S)011 node:$(S)000..$(S)099
-
-ideal: $(READY) ## compare the waits of 200 workloads with an ideal queue's (6 minutes)
-	$(BIN)/python -m tests.ideal 1..200 -j 2
-
-overload: $(READY) ## judge an overloaded node against a plain queue, in 60 programs (4 minutes)
-	$(BIN)/python -m tests.overload 1..60
-
-torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 and restart
-	$(BIN)/python -m tests.process.load --faults kill,startup --every 0.3 --minutes 0 --count 200
-
-mixed: $(READY) ## check a mixed workload under kills and restarts: make mixed MINUTES=30
-	$(BIN)/python -m tests.process.load --faults kill,startup,stop,views --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
-
-cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: make cluster-load MINUTES=30 SECURE=1
-	$(BIN)/python -m tests.process.load --nodes 3 --rate 5000 --every 15 --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1) $(if $(filter-out 0,$(SECURE)),--secure)
-
-outages: $(READY) ## let every kind of consumer meet every kind of outage (about 10 minutes)
-	$(BIN)/python -m tests.process.outages
-
-restarts: $(READY) ## restart each node in turn under all traffic, and check that nobody notices (about 12 minutes)
-	$(BIN)/python -m tests.process.outages.restarts
-
-upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
-	$(BIN)/python -m tests.process.rolling_upgrade
-	$(BIN)/python -m tests.process.machine_upgrade
-
-released: $(READY) ## check that the data, interfaces and programs of every release still work (about 5 minutes)
-	$(BIN)/python -m tests.released
-
-compat: $(READY) ## run the released versions' own tests against this one (about 25 minutes)
-	$(BIN)/python -m tests.compat
-
-lowest: $(READY) ## run each extra's tests on the lowest versions that it allows
-	$(BIN)/python -m tests.compat.lowest
-
-newest: $(NEWEST)/.ready ## test clients, workers and integrations on the image's Python with unlocked libraries, or a SHARE
-	$(subst $(BIN),$(NEWEST)/bin,$(PYTEST)) -m "not soak" $(OF_SHARE) $(addprefix tests/,client conformance contrib testing) \
-		$(wildcard tests/process/test_sync_*.py tests/process/test_worker_*.py)
+##@ Maintenance
 
 lock: $(READY) ## regenerate the lock files from pyproject.toml
 	$(BIN)/pip install --quiet uv
