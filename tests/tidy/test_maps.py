@@ -50,3 +50,9 @@ def test_the_node_readme_says_which_packages_have_a_readme() -> None:
 @pytest.mark.parametrize("path", SEAMS)
 def test_the_node_readme_names_each_seam(path: str) -> None:
     assert f"`{path}`" in read("node/README.md")
+
+
+def test_the_tests_readme_gives_each_folder_its_kind() -> None:
+    kinds = read("tests/README.md").partition("\n## ")[0]
+    folders = {path.parent.name for path in ROOT.glob("tests/*/*.py")}
+    assert sorted(re.findall(r"`(\w+)`", kinds)) == sorted(folders)
