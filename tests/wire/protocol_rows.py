@@ -24,17 +24,25 @@ KINDS = [
     if isinstance(kind, type) and e.ChronosError in kind.__mro__[1:]
 ]
 #: The page states these fields' types once.
-_USUAL = {
+USUAL = {
     "request": "u32",
     "subscription": "u32",
     "topic": "name",
     "group": "name",
     "partition": "0…1023",
+    "partitions": "0…1024",
+    "message_id": "bin 1…128",
+    "key": "bin 1…1024 or nil",
+    "dry_run": "bool",
+    **dict.fromkeys(("start_ms", "end_ms", "since_ms"), "i64"),
+    **dict.fromkeys(
+        ("batch", "offsets", "positions", "published", "fired", "attempts", "runs"), "bin"
+    ),
 }
 
 
-def row_of(kind: type[msgspec.Struct]) -> str:
-    """Render a message's tag, name and typed fields."""
+def row_of(kind: type[msgspec.Struct], *, shows_request: bool) -> str:
+    """Render a message's tag, name and typed fields, with or without its leading `request`."""
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, i.StructType)
     base = kind.__base__
@@ -42,15 +50,18 @@ def row_of(kind: type[msgspec.Struct]) -> str:
     first = [f"Those of `{base.__name__}`"] if inherited else []
     if inherited:
         assert info.fields[: len(inherited)] == msgspec.inspect.type_info(base).fields
-    fields = _fields(info.fields[len(inherited) :], _USUAL, first)
-    return f"| {info.tag} | `{kind.__name__}` | {fields} |"
+    if not shows_request:
+        assert _field(info.fields[0], USUAL) == "`request`"
+    fields = _fields(info.fields[len(inherited) or int(not shows_request) :], USUAL, first)
+    return f"| {info.tag} | `{kind.__name__}` | {fields} |".replace("|  |", "| |")
 
 
 def struct_of(kind: type[msgspec.Struct]) -> str:
     """Render the name and typed fields of an untagged, nested struct."""
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, i.StructType)
-    return f"| `{kind.__name__}` | {_fields(info.fields, {}, [])} |"
+    usual = dict.fromkeys(kind.__struct_fields__, "int")
+    return f"| `{kind.__name__}` | {_fields(info.fields, usual, [])} |"
 
 
 def _fields(fields: Sequence[i.Field], usual: dict[str, str], first: list[str]) -> str:

@@ -13,7 +13,7 @@ from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.frames import frame
 from tests.tidy.repository import read
 from tests.wire.protocol_rows import KINDS as ERRORS
-from tests.wire.protocol_rows import row_of, struct_of, structs_in
+from tests.wire.protocol_rows import USUAL, row_of, struct_of, structs_in
 
 TEXT = read("docs/protocol.md")
 BY_CLIENT = {*get_args(m.ClientMessage)}
@@ -30,22 +30,38 @@ def hex_blocks() -> list[bytes]:
 
 def table_under(heading: str) -> list[list[str]]:
     """Return the cells of the first table after `heading`."""
-    _, _, rest = TEXT.partition(f"\n## {heading}\n")
+    _, _, rest = TEXT.partition(f"# {heading}\n")
     rows = re.search(r"(?:^\|.*\n)+", rest, re.MULTILINE)
     assert rows is not None
     return [[cell.strip(" `") for cell in row.split("|")[1:-1]] for row in rows[0].splitlines()[2:]]
 
 
+def heading_of(kind: type[m.Message]) -> str:
+    """Return the heading of the table that has a message."""
+    if kind.__struct_fields__[0] != "request" or kind in BY_CLIENT & BY_NODE:
+        return "Other messages"
+    return "Requests" if kind in BY_CLIENT else "Responses"
+
+
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_every_message_is_documented(
-    kind: type[m.Message],
-) -> None:
-    sender = {(True, False): "C", (False, True): "N", (True, True): "both"}
-    assert f"\n{row_of(kind)} {sender[kind in BY_CLIENT, kind in BY_NODE]} | " in TEXT
+def test_every_message_is_documented(kind: type[m.Message]) -> None:
+    if heading_of(kind) == "Other messages":
+        sender = {(True, False): "client", (False, True): "node", (True, True): "both"}
+        row = f"{row_of(kind, shows_request=True)} {sender[kind in BY_CLIENT, kind in BY_NODE]} |"
+    else:
+        row = row_of(kind, shows_request=False)
+    assert f"\n{row} " in TEXT
 
 
-def test_no_other_message_is_described() -> None:
-    assert [row[1] for row in table_under("Messages")] == [kind.__name__ for kind in KINDS]
+@pytest.mark.parametrize("heading", ["Requests", "Responses", "Other messages"])
+def test_each_table_has_exactly_its_messages(heading: str) -> None:
+    expected = [kind.__name__ for kind in KINDS if heading_of(kind) == heading]
+    assert [row[1] for row in table_under(heading)] == expected
+
+
+def test_the_common_fields_have_their_types() -> None:
+    rows = table_under("Messages")
+    assert {name: row[1] for row in rows for name in re.findall(r"\w+", row[0])} == USUAL
 
 
 def test_every_structure_is_described() -> None:
@@ -73,7 +89,7 @@ def test_documented_limits_match_the_code() -> None:
     expected = {
         name: str(value) for name, value in vars(limits).items() if name[:4] in {"MAX_", "MIN_"}
     }
-    assert {name: value for name, value, _ in table_under("Limits")} == expected
+    assert {name: value.split()[0] for name, value in table_under("Limits")} == expected
 
 
 def test_large_tags_are_documented() -> None:
