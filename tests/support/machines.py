@@ -62,6 +62,13 @@ class PartialNode:
         await self.end_process()
         self.disk.crash(torn)
 
+    async def kill(self):
+        """Kill the process. What it has written stays in the page cache."""
+        self.disk.cut_power_at(1)
+        self.life.threads.kill()
+        await self.end_process()
+        self.disk.abandon()
+
     async def end_process(self):
         life, self.life = self.life, None
         life.scope.cancel()

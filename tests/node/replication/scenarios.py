@@ -103,6 +103,8 @@ class Chaos:
         #: Which process each leader was elected in.
         self.elected: dict[str, Any] = {}
         self.next_id = 0
+        #: Held while a process ends or starts.
+        self._processes = trio.Lock()
 
     # Publishers.
 
@@ -179,17 +181,19 @@ class Chaos:
 
     async def crash(self) -> None:
         host = self.random.choice(list(self.w.nodes.values()))
-        if host.life is not None:
-            self.life.counts["crashes"] += 1
-            torn = self.random if self.random.random() < 0.7 else None
-            await host.crash(torn)
-            if self.random.random() < 0.2:
-                host.views.delete_range(b"", b"\xff")
+        async with self._processes:
+            if host.life is not None:
+                self.life.counts["crashes"] += 1
+                torn = self.random if self.random.random() < 0.7 else None
+                await host.crash(torn)
+                if self.random.random() < 0.2:
+                    host.views.delete_range(b"", b"\xff")
 
     async def start(self) -> None:
         host = self.random.choice(list(self.w.nodes.values()))
-        if host.life is None:
-            await host.start()
+        async with self._processes:
+            if host.life is None:
+                await host.start()
 
     async def cut(self) -> None:
         names = list(self.w.nodes)
@@ -230,6 +234,41 @@ class Chaos:
 
     def _delay_s(self, pace: float) -> float:
         return self.random.random() * pace
+
+    async def trouble_peers(self) -> None:
+        """Lose large packets, silence or reject connections, and restart killed processes at once."""
+        random = Random(f"{self.life.seed} peers")
+        hosts = self.w.hosts
+        while True:
+            await trio.sleep(random.random() * 4)
+            if self.calm:
+                return
+            names = list(self.w.nodes)
+            name = random.choice([self.w.assignments[FIRST].leader, random.choice(names)])
+            others = [other for other in names if other != name]
+            others = random.choice([others, [random.choice(others)]])
+            out = [(name, other) for other in others]
+            into = [(other, name) for other in others]
+            ways = random.choice([out, into, out + into])
+            kind = random.choice(["large packets lost", "silences", "firewalls", "quick restarts"])
+            self.life.counts[kind] += 1
+            if kind == "large packets lost":
+                hosts.lose_large_packets(name, others, random.choice([500, 1400]))
+            elif kind == "silences":
+                for connections in filter(None, [hosts.dialled(*way) for way in ways]):
+                    random.choice(connections).is_silent = True
+            elif kind == "firewalls":
+                for way in ways:
+                    hosts.reject(*way)
+            else:
+                await self._restart(self.w[name], random.choice([0, 0.05, 1]))
+
+    async def _restart(self, host: Host, down_s: float) -> None:
+        async with self._processes:
+            if host.life is not None:
+                await host.kill()
+                await trio.sleep(down_s)
+                await host.start()
 
     async def rot(self) -> None:
         """Corrupt synced records on one node, choosing those that another replica also has."""
@@ -387,6 +426,8 @@ async def live(clock: MockClock, seed: int, chaos_s: float) -> Life:
                     wild.start_soon(chaos.publisher, number)
                 wild.start_soon(chaos.nemesis)
                 wild.start_soon(chaos.rot)
+                if seed % 3 == 0:
+                    wild.start_soon(chaos.trouble_peers)
                 await trio.sleep(chaos_s)
                 chaos.calm = True
             await chaos.end()
