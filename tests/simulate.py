@@ -54,6 +54,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
     "--slow-nodes", is_flag=True, help="Inject only slow reads and CPU limits, and check progress."
 )
 @click.option(
+    "--peer-faults", is_flag=True, help="Inject only faults between peers, and time each failover."
+)
+@click.option(
     "--mishaps", is_flag=True, help="Inject only wrong clocks, missing volumes and restores."
 )
 @click.option(
@@ -80,6 +83,7 @@ def main(
     entrances: bool,
     sick_disks: bool,
     slow_nodes: bool,
+    peer_faults: bool,
     mishaps: bool,
     machines: bool,
     splits: bool,
@@ -88,8 +92,8 @@ def main(
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
         raise click.UsageError("pass either --seed N or --seeds A..B")
-    if machines and nodes == "1":
-        raise click.UsageError("--machines needs a cluster: add --nodes 3")
+    if (machines or peer_faults) and nodes == "1":
+        raise click.UsageError("--machines and --peer-faults need a cluster: add --nodes 3")
     run_one = partial(
         run,
         trouble_s=trouble,
@@ -101,6 +105,7 @@ def main(
         entrances=entrances,
         sick_disks=sick_disks,
         slow_nodes=slow_nodes,
+        peer_faults=peer_faults,
         mishaps=mishaps,
         machines=machines,
         splits=splits,
@@ -121,7 +126,7 @@ def main(
     options += " --withdrawals" * withdrawals + " --controls" * controls + " --keys" * keys
     options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes + " --mishaps" * mishaps
     options += " --entrances" * entrances + " --machines" * machines + " --splits" * splits
-    options += " --removals" * removals
+    options += " --removals" * removals + " --peer-faults" * peer_faults
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

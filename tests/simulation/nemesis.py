@@ -14,12 +14,13 @@ from tests.simulation.clients import Actor
 from tests.simulation.computer import Computer
 from tests.simulation.cuts import cut_between
 from tests.simulation.network import Link
+from tests.simulation.peer_faults import PeerFaults
 from tests.simulation.short_log import shorten_log
 from tests.simulation.sick_disk import SickDisk
 from tests.simulation.slow_node import SlowNode
 from tests.simulation.splits import INTERRUPTED, PHASES, wait_for_phase
 from tests.simulation.supervisor import DISK_CAPACITY, Supervisor
-from tests.simulation.swarm import LOSING
+from tests.simulation.swarm import LOSING, PEER_FAULT
 from tests.simulation.world import World
 
 #: A directed link: (source host, target host).
@@ -72,6 +73,7 @@ class Nemesis:
             "link slow": self._slow_link,
             "nodes partitioned": self._partition,
             "link between nodes slow": self._slow_link_between_nodes,
+            PEER_FAULT: PeerFaults(self._world, self.supervisors).strike,
             "machine stalled": self._stall,
             "clock stepped": self._step_clock,
             "clock drifts": self._drift,

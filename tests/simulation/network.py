@@ -2,11 +2,12 @@
 
 A connection is two wires, one per direction. Like TCP, a wire delivers bytes unchanged and in
 order. Bytes wait while the link is blocked, and a broken connection can lose any suffix of the
-bytes in flight.
+bytes in flight. A lost packet holds up all later bytes of its wire, and no other wire.
 """
 
 from __future__ import annotations
 
+import errno
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -56,6 +57,10 @@ class Link:
     bottleneck: Bottleneck | None = None
     #: How long a new connection waits in the target's accept queue.
     accept_s: float = 0.0
+    #: A larger chunk is lost, as on a path with a wrong MTU.
+    largest_bytes: float = inf
+    #: Whether a firewall refuses the source's new connections.
+    rejects: bool = False
 
 
 @final
@@ -80,6 +85,8 @@ class Wire(Pipe):
         self.deserted = False
         #: Whether the receiving host is down, and so cannot reset the connection.
         self.unattended = False
+        #: Whether all packets are lost, also those that close or reset the connection.
+        self.silent = False
         #: When to wake the waiting receiver, or None if there is none. This is the arrival time of
         #: the first chunk, if known.
         self._woken_s: float | None = None
@@ -98,7 +105,7 @@ class Wire(Pipe):
         while rest:
             if self.ended:
                 raise trio.ClosedResourceError
-            if self.severed or self.deserted or (self.broken and not self.link.blocked):
+            if self.severed or self.deserted or (self.broken and self._hears_resets):
                 raise trio.BrokenResourceError
             room = self._room()
             if room <= 0:
@@ -116,7 +123,7 @@ class Wire(Pipe):
             next_s = self._arrive()
             if self._data:
                 return self._take(max_bytes)
-            if next_s == inf and self.severed and not self.link.blocked:
+            if next_s == inf and self.severed and self._hears_resets:
                 raise trio.BrokenResourceError
             if next_s < 0:
                 return b""
@@ -156,6 +163,19 @@ class Wire(Pipe):
         self._last_s = max(self._last_s, earliest_s)
         self.notify()
 
+    def retransmit(self) -> None:
+        """Deliver the chunks that were lost, and those behind them."""
+        self.silent = False
+        if self._last_s == inf:
+            known_s = [at_s for at_s, _ in self._transit if at_s < inf]
+            self._last_s = max([*known_s, trio.current_time() + self.link.latency_s])
+            self._transit = deque((min(at_s, self._last_s), piece) for at_s, piece in self._transit)
+        self.notify()
+
+    @property
+    def _hears_resets(self) -> bool:
+        return not (self.link.blocked or self.silent)
+
     def _room(self) -> int:
         """Return how much may be sent. Without a threshold, a bottleneck's chunks would only shrink."""
         room = BUFFER_BYTES - self._transit_bytes - len(self._data)
@@ -181,6 +201,8 @@ class Wire(Pipe):
         if link.bottleneck is not None:
             delay_s += link.bottleneck.delay_s(len(piece))
         arrival_s = max(self._last_s, trio.current_time() + delay_s) + len(piece) / link.bytes_per_s
+        if self.silent or len(piece) > link.largest_bytes:
+            arrival_s = inf
         self._last_s = arrival_s
         self._transit.append((arrival_s, piece))
         self._transit_bytes += len(piece)
@@ -246,6 +268,16 @@ class Connection:
         for wire in self.wires:
             wire.sever(random.choice((0, random.randrange(1, 4000), BUFFER_BYTES)))
 
+    def silence(self) -> None:
+        """Lose all further packets, as a firewall does that has forgotten the connection."""
+        for wire in self.wires:
+            wire.silent = True
+
+    def retransmit(self) -> None:
+        """End the silence, and deliver what was lost."""
+        for wire in self.wires:
+            wire.retransmit()
+
     def desert(self, machine: str) -> None:
         """Mark one end's host as down, without notifying the other end."""
         out, into = self.wires if self.ends[0] == machine else reversed(self.wires)
@@ -286,6 +318,25 @@ class Network:
             for wire in self._wires():
                 if wire.link is link:
                     wire.unblocked()
+
+    def limit_packets(self, source: str, target: str, largest_bytes: float) -> None:
+        """Lose larger packets from `source` to `target`. With infinity, the lost ones arrive."""
+        link = self.link(source, target)
+        link.largest_bytes = largest_bytes
+        if largest_bytes == inf:
+            for wire in self._wires():
+                if wire.link is link and not wire.silent:
+                    wire.retransmit()
+
+    def reject(self, source: str, target: str, rejects: bool) -> None:
+        """Reset and refuse the connections that `source` dials to `target`, or stop doing so."""
+        self.link(source, target).rejects = rejects
+        for connection in self.dialled(source, target) if rejects else ():
+            connection.sever(self.random)
+
+    def dialled(self, source: str, target: str) -> list[Connection]:
+        """Return the open connections that `source` has dialled to `target`, oldest first."""
+        return [one for one in self.connections(source) if one.ends == (source, target)]
 
     def connections(self, machine: str) -> list[Connection]:
         """Return a host's open connections, oldest first."""
@@ -334,7 +385,7 @@ class Network:
         """Connect to a port. This hangs if a link is blocked or the target has no power.
 
         Raises:
-            ConnectionRefusedError: the port has no listener.
+            ConnectionRefusedError: the port has no listener, or a firewall rejects the connection.
         """
         there = self.link(source, target)
         back = self.link(target, source)
@@ -342,14 +393,14 @@ class Network:
         if there.blocked or back.blocked or target in self._powered_off:
             await trio.sleep_forever()
         listener = self._listeners.get((target, port))
-        if listener is None:
-            raise ConnectionRefusedError("nobody listens")
+        if listener is None or there.rejects:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
         connection = Connection(self, source, target)
         self._connections.append(connection)
         try:
             await listener.queue.send(MemoryStream(connection.there, connection.back))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            raise ConnectionRefusedError("nobody listens any more") from None
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused") from None
         return MemoryStream(connection.back, connection.there)
 
     def _close_ports(self, machine: str) -> None:

@@ -36,7 +36,7 @@ from tests.simulation.removals import Remover
 from tests.simulation.schedule_client import ScheduleClient
 from tests.simulation.splits import INTERRUPTED, SplitsWorkload
 from tests.simulation.steerer import Steerer
-from tests.simulation.swarm import SICK_DISK, SLOW_NODE, Swarm, steered, swarm
+from tests.simulation.swarm import SICK_DISK, SLOW_NODE, Swarm, only_peer_faults, steered, swarm
 from tests.simulation.trace import EndlessRun, Trace
 from tests.simulation.traces import Tracer
 from tests.simulation.world import TOPIC, World
@@ -87,6 +87,7 @@ def run(
     removals: bool = False,
     sick_disks: bool = False,
     slow_nodes: bool = False,
+    peer_faults: bool = False,
     mishaps: bool = False,
     machines: bool = False,
 ) -> Result:
@@ -103,18 +104,18 @@ def run(
             _capture_errors() as error_log,
             warnings.catch_warnings(action="ignore", category=ScheduleWarning),
         ):
-            config = swarm(seed, nodes, trouble_s)
+            config = replace(swarm(seed, nodes, trouble_s), entrances=entrances)
             config = replace(config, transactions=config.transactions or transactions)
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
             config = steered(config, seed) if controls else config
-            config = replace(config, keys=config.keys or keys, entrances=entrances)
-            config = replace(config, removals=removals)
+            config = replace(config, keys=config.keys or keys, removals=removals)
             if splits:
                 config = replace(config, splits=True, faults={**config.faults, INTERRUPTED: 0.5})
             if sick_disks:
                 config = replace(config, faults={**config.faults, SICK_DISK: trouble_s / 10})
             if slow_nodes:
                 config = replace(config, faults={SLOW_NODE: trouble_s / 10})
+            config = only_peer_faults(config, trouble_s) if peer_faults else config
             config = with_mishaps(config, seed) if mishaps else config
             config = domains.with_machines(config, seed) if machines else config
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)

@@ -83,12 +83,12 @@ class Supervisor:
         async with self.process:
             await self._stop()
 
-    async def strike(self, *, power: bool) -> None:
-        """Cut the power or kill the process, and restart it after a random delay."""
+    async def strike(self, *, power: bool, down_s: Sequence[float] = (0, 0.1, 3)) -> None:
+        """Cut the power or kill the process, and restart it after one of the delays `down_s`."""
         async with self.process:
             await self.examine()
             await (self.lose_power if power else self.kill)()
-            await trio.sleep(self._rng.choice((0, 0.1, 3)))
+            await trio.sleep(self._rng.choice(down_s))
             await self.start()
 
     async def crash_in_a_call(self, *, power: bool) -> None:

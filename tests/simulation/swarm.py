@@ -54,6 +54,8 @@ SICK_DISK: Final = "disk sick"
 SLOW_NODE: Final = "node slow"
 #: Every third standalone seed has it, unless it syncs periodically.
 SHORT_LOG: Final = "log shortened"
+#: One of `peer_faults.py`. A third of the clusters have it, and every 17th has no other fault.
+PEER_FAULT: Final = "peer fault"
 #: Runs shorter than the first limit are compressed, and further below the second. See `_brief`.
 BRIEF_S: Final = 30.0
 VERY_BRIEF_S: Final = 20.0
@@ -127,6 +129,8 @@ class Swarm:
     mishaps: bool = False
     #: Whether the run is one of `domains.py` instead.
     machines: bool = False
+    #: Whether the cost of each peer fault is measured; see `only_peer_faults`.
+    probed: bool = False
     #: The fraction of batches on which consumers work for seconds, while their leases are renewed.
     long_jobs: float = 0.0
     #: The share of a core that nodes appear to use. It makes chores rest, and heavy steps queue.
@@ -136,7 +140,24 @@ class Swarm:
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
     """Derive the configuration of a run from its seed."""
     long = steered(_long(seed, nodes), seed) if seed % 13 == 12 else _long(seed, nodes)
-    return long if trouble_s >= BRIEF_S else _brief(seed, long, min(1.0, trouble_s / VERY_BRIEF_S))
+    share = min(1.0, trouble_s / VERY_BRIEF_S)
+    config = long if trouble_s >= BRIEF_S else _brief(seed, long, share)
+    return only_peer_faults(config, trouble_s) if nodes > 1 and seed % 17 == 13 else config
+
+
+def only_peer_faults(config: Swarm, trouble_s: float) -> Swarm:
+    """Remove all other faults, and restore the defaults for which the times of a failover hold."""
+    defaults = {"lease_ms", "heartbeat_interval_ms", "replica_lag_max_ms"}
+    settings = {name: value for name, value in config.settings.items() if name not in defaults}
+    return replace(
+        config,
+        settings=settings | {"segment_bytes": 16 << 20},  # The largest event must fit.
+        faults={PEER_FAULT: trouble_s / 20},
+        operated_s=0.0,
+        disk_s=min(config.disk_s, 0.005),
+        cpu_load=0.0,
+        probed=True,
+    )
 
 
 def steered(config: Swarm, seed: int) -> Swarm:
@@ -234,6 +255,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         hasty=hasty,
         faults=_faults(r, nodes, may_lose=settings["fsync"] == "periodic")
         | _bad_disk_faults(seed, topic)
+        | ({PEER_FAULT: 6} if nodes > 1 and Random(f"{seed} firewall").random() < 1 / 3 else {})
         | _seeded_faults(seed, may_shorten=nodes == 1 and settings["fsync"] != "periodic"),
         fault_max_s=inf,
         step_max_ms=inf,

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import errno
+from math import inf
+
 import anyio
 import pytest
 import trio
@@ -115,3 +118,63 @@ async def test_a_machine_listens_on_several_ports(network: Network) -> None:
     assert patience.cancelled_caught
     with pytest.raises(ConnectionRefusedError):
         await network.dial("a", "b", 9002)
+
+
+async def is_quiet(stream: trio.abc.Stream) -> bool:
+    with trio.move_on_after(60) as patience:
+        await stream.receive_some()
+    return patience.cancelled_caught
+
+
+@in_virtual_time
+async def test_a_lost_packet_holds_up_all_that_follows_it(network: Network) -> None:
+    a, b = await pair(network)
+    network.limit_packets("a", "b", 5)
+    for data in (b"small", b"too large", b"."):
+        await a.send(data)
+    assert await b.receive_some() == b"small"
+    assert await is_quiet(b)
+    network.limit_packets("a", "b", inf)
+    assert await b.receive_some() == b"too large."
+
+
+@in_virtual_time
+async def test_a_lost_packet_holds_up_no_other_connection(network: Network) -> None:
+    stuck, _ = await pair(network)
+    network.limit_packets("a", "b", 5)
+    await stuck.send(b"too large")
+    a, b = await pair(network)
+    await a.send(b"small")
+    assert await b.receive_some() == b"small"
+
+
+@in_virtual_time
+async def test_a_silent_connection_passes_neither_data_nor_its_end(network: Network) -> None:
+    a, b = await pair(network)
+    [connection] = network.dialled("a", "b")
+    connection.silence()
+    await a.send(b"late")
+    await a.aclose()
+    await b.send_all(b"unheard")
+    assert await is_quiet(b)
+    connection.retransmit()
+    assert await b.receive_some() == b"late"
+
+
+@pytest.mark.parametrize("cause", ["kill", "firewall"])
+@in_virtual_time
+async def test_a_firewall_resets_and_refuses_as_a_killed_process_does(
+    network: Network, cause: str
+) -> None:
+    a, _ = await pair(network)
+    began_s = trio.current_time()
+    if cause == "kill":
+        network.process_ended("b")
+    else:
+        network.reject("a", "b", True)
+    with pytest.raises(anyio.BrokenResourceError):
+        await a.receive()
+    assert trio.current_time() == began_s
+    with pytest.raises(ConnectionRefusedError) as refused:
+        await network.dial("a", "b", 9000)
+    assert refused.value.errno == errno.ECONNREFUSED

@@ -1,4 +1,4 @@
-"""Sample the state of every replica for the checker (I9 to I11)."""
+"""Sample the state of every replica for the checker (I9 to I11), and check who may deliver."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ class Tracer:
         """Sample the replicas until cancelled."""
         while True:
             await trio.sleep(_EVERY_S)
+            check_deliverers(self._world)
             for computer in self._world.computers:
                 for identity, status, leads in replicas_of(computer):
                     seen = {
@@ -56,6 +57,32 @@ class Tracer:
             self._seen[computer.name, identity] = copy, number
         # A replica also starts empty after its log is quarantined.
         return f"{number}.{computer.node.mode.replica_manager.repairs.quarantined}"
+
+
+def check_deliverers(world: World) -> None:
+    """I9: a new leader may commit, but must not deliver while an earlier leader still can.
+
+    The history cannot show this, because a consumer is seldom attached to both of them.
+    """
+    first: dict[PartitionId, str] = {}
+    for computer in world.computers:
+        for identity in _deliverable(computer):
+            other = first.setdefault(identity, computer.name)
+            text = f"I9: {other} and {computer.name} may both deliver from {identity}"
+            if other != computer.name and text not in world.violations:
+                world.violation(text)
+
+
+def _deliverable(computer: Computer) -> Iterator[PartitionId]:
+    """Yield the partitions from which a node would deliver now, by its dispatchers' own test."""
+    node = computer.node
+    if node is None or computer.died or not isinstance(node.mode, ClusterMode):
+        return
+    for replica in node.mode.replica_manager.replicas():
+        if (partition := replica.partition) is not None and not partition.stopping:
+            holds = partition.deliveries.holds
+            if holds.may_send() and not holds.handovers:
+                yield partition.id
 
 
 def replicas_of(computer: Computer) -> Iterator[tuple[PartitionId, ReplicaStatus, bool]]:
