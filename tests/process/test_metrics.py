@@ -11,26 +11,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from chronosdb.client import Conflict, Event
 from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, client, free_port, http_get, now_ms
-from tests.tidy.repository import read
+from tests.tidy.metrics_page import STANDALONE, documented
 
 Labels = frozenset[tuple[str, str]]
 Page = dict[tuple[str, Labels], float]
 
 #: Prefixes of the Prometheus client's built-in metrics.
 FOREIGN = ("process_", "python_")
-
-
-def documented() -> dict[str, tuple[str, str, frozenset[str]]]:
-    """Return the help text, type and labels of each standalone metric in docs/metrics.md."""
-    rows = re.findall(
-        r"^\| `(chronosdb_\w+)` \| (\w+) \|([^|]*)\| (.*?) \|$",
-        read("docs/metrics.md").split("\nA node in a cluster has")[0],
-        re.MULTILINE,
-    )
-    return {
-        name: (meaning, kind, frozenset(re.findall(r"\w+", labels)))
-        for name, kind, labels, meaning in rows
-    }
 
 
 def described(text: str) -> dict[str, tuple[str, str, frozenset[str]]]:
@@ -103,7 +90,7 @@ async def test_metrics_match_the_workload_and_the_documentation(start_node: Star
     await http_get(address, "/api/v1/topics")
     status, text = await http_get(address, "/metrics")
     assert status == 200
-    assert described(text) == documented()
+    assert described(text) == documented(STANDALONE)
     page = numbers(text)
     assert of_topic(page, "events_published_total") == 5
     assert of_topic(page, "events_duplicate_total") == 1

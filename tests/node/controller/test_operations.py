@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -18,7 +17,7 @@ from tests.node.controller.support import NAMES, latecomer, state, until_healthy
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
-from tests.tidy.repository import read
+from tests.tidy.metrics_page import CLUSTER, documented
 
 pytestmark = pytest.mark.long
 
@@ -276,18 +275,13 @@ async def test_a_standalone_node_describes_itself_and_refuses_rebalancing(clock:
 
 
 async def test_every_cluster_metric_is_documented(clock: MockClock) -> None:
-    table = read("docs/metrics.md").split("\nA node in a cluster has")[1].split("\nA node with ")[0]
-    rows = re.findall(r"^\| `chronosdb_(\w+)` \| (\w+) \|([^|]*)\| (.*?) \|$", table, re.MULTILINE)
-    documented = {
-        name: (kind, re.findall(r"\w+", labels), text) for name, kind, labels, text in rows
-    }
     async with cluster(clock) as nodes:
         metrics = await nodes.any.mode.metrics()
-    assert documented == {
-        one.name + "_total" * one.counts: (
-            "counter" if one.counts else "gauge",
-            list(one.labels),
+    assert documented(CLUSTER) == {
+        f"chronosdb_{one.name}" + "_total" * one.counts: (
             one.text,
+            "counter" if one.counts else "gauge",
+            frozenset(one.labels),
         )
         for one in metrics
     }

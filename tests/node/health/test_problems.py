@@ -19,6 +19,7 @@ from tests.node.partition.support import NODE, SHORT, all_of, days
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
+from tests.tidy.metrics_page import PAGE, documented
 from tests.tidy.repository import read
 
 
@@ -253,7 +254,7 @@ def test_the_shipped_rules_are_the_generated_ones():
 
 def test_the_rules_use_only_metrics_that_exist():
     for name in re.findall(r"chronosdb_\w+", rule_file()):
-        assert f"| `{name.removesuffix('_bucket')}` |" in read("docs/metrics.md")
+        assert name.removesuffix("_bucket") in documented(PAGE)
 
 
 @pytest.mark.long
