@@ -197,7 +197,8 @@ class Client:
             name: The topic name: letters, digits, ".", "_" and "-".
             partitions: The number of partitions.
             replication: The number of replicas per partition.
-            min_insync: The minimum number of in-sync replicas.
+            min_insync: The smallest size of the in-sync set. A publish waits for a majority of
+                that set, or for all of it with `acks="all"`.
             acks: The default acknowledgement level; see `publish`.
             retention: The age in seconds after which fully consumed events may be deleted.
             exist_ok: Return an existing topic as it is, even if its partitions or settings differ.

@@ -54,7 +54,7 @@ GENERAL: Final[Mapping[str, Setting]] = {
     "max_pending": Setting("Pending events per partition", "1000000", level=0),
     "replication": Setting("Replicas per partition", "3", level=0, low=1, high=MAX_REPLICATION),
     "min_insync": Setting(
-        "Smallest in-sync set that accepts publishes", "2", level=0, low=1, high=MAX_REPLICATION
+        "Smallest size of the in-sync set", "2", level=0, low=1, high=MAX_REPLICATION
     ),
     "acks": Setting("Replicas that sync before a publish returns", "all", level=0, high=2),
 }
