@@ -25,7 +25,10 @@ def hex_blocks() -> list[bytes]:
     """Return the bytes of the worked examples, without their annotations."""
     blocks = re.findall(r"```hex\n(.*?)```", TEXT, re.DOTALL)
     pairs = re.compile(r"^(?:[0-9a-f]{2}(?: {1,2}|$))+", re.MULTILINE)
-    return [bytes.fromhex("".join(pairs.findall(block))) for block in blocks]
+    first = bytes.fromhex("".join(pairs.findall(blocks[0]))).hex(" ")
+    return [
+        bytes.fromhex("".join(pairs.findall(block.replace("<batch>", first)))) for block in blocks
+    ]
 
 
 def table_under(heading: str) -> list[list[str]]:
