@@ -63,7 +63,7 @@ from chronosdb.node.partition.writing.proposals import (
     ignore,
 )
 from chronosdb.node.partition.writing.replace import ReplaceProposal
-from chronosdb.node.partition.writing.sequencing import Ticket
+from chronosdb.node.partition.writing.sequencing import StreamPlace
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.partition.writing.transactions import (
     CommitProposal,
@@ -444,14 +444,14 @@ class Partition:
         *,
         elsewhere: Sequence[Entry] = (),
         fired: FiredEvents | None = None,
-        ticket: Ticket | None = None,
+        place: StreamPlace | None = None,
     ) -> None:
         """Queue a batch for storing, and call `outcome` once it is as durable as `acks` requires.
 
         Without a `request_id` this is a plain publish, in which a known message id is a duplicate.
         With one, `reuse` says what happens to earlier events with the same ids, such as being
         replaced, and the `request_id` lets a retry get the first result. `elsewhere` are cancels
-        for other partitions, which the same record queues in the outbox. A `ticket` keeps a plain
+        for other partitions, which the same record queues in the outbox. A `place` keeps a plain
         publish behind the earlier ones of its stream.
 
         Raises:
@@ -486,7 +486,7 @@ class Partition:
                     fired=fired,
                 )
                 if request_id
-                else PublishProposal(batch, on_outcome, wanted, ticket)
+                else PublishProposal(batch, on_outcome, wanted, place)
             )
         except (Overloaded, NotLeader) as error:
             self.counters.record_outcome(error)

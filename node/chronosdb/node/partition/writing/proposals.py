@@ -25,7 +25,7 @@ from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.sequencing import Ticket
+from chronosdb.node.partition.writing.sequencing import StreamPlace
 from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.sched import RetryRows, RunSet
 from chronosdb.wal import Draft
@@ -102,9 +102,9 @@ class PublishProposal:
         batch: EventBatch | SingleEvent,
         outcome: PublishOutcome,
         acks: Acks = Acks.QUORUM,
-        ticket: Ticket | None = None,
+        place: StreamPlace | None = None,
     ) -> None:
-        self.ticket = ticket
+        self.place = place
         self.acks = acks
         self.events = batch
         self._outcome = outcome
@@ -138,9 +138,9 @@ class PublishProposal:
         start = offset = staging.next_offset
         for single in singles:
             assert type(single.events) is SingleEvent
-            if single.ticket is not None:
-                single.ticket.check()
-                single.ticket.is_accepted = True
+            if single.place is not None:
+                single.place.check()
+                single.place.is_accepted = True
             events.append(single.events)
             offsets[single.events.message_id] = offset
             single._placement = Placement(offset)  # noqa: SLF001 - an instance of this class
@@ -153,11 +153,11 @@ class PublishProposal:
 
     def decide(self, staging: Staging) -> Draft | None:
         """Build the record, or return None if all events are duplicates; see `_stage_events`."""
-        if self.ticket is not None:
-            self.ticket.check()
+        if self.place is not None:
+            self.place.check()
         parts = self._stage_events(staging)
-        if self.ticket is not None:
-            self.ticket.is_accepted = True
+        if self.place is not None:
+            self.place.is_accepted = True
         return records.atomic(parts) if len(parts) > 1 else next(iter(parts), None)
 
     def _stage_events(self, staging: Staging) -> list[Draft]:

@@ -16,11 +16,11 @@ _STREAMS_MAX: Final = 2 * MAX_PARTITIONS_PER_TOPIC
 
 
 @dataclass(slots=True)
-class Ticket:
+class StreamPlace:
     """A publish's place in its stream."""
 
     sequence: int
-    earlier: Ticket | None
+    earlier: StreamPlace | None
     #: Until the publish is answered, its write group can be decided again, with another result.
     is_accepted: bool = False
     has_failed: bool = False
@@ -41,20 +41,20 @@ class PublishStreams:
     """The last publish in each of a connection's streams."""
 
     def __init__(self) -> None:
-        self._last = OrderedDict[tuple[int, int], Ticket]()
+        self._last = OrderedDict[tuple[int, int], StreamPlace]()
 
-    def admit(self, request: m.PublishInOrder) -> Ticket:
-        """Return a request's ticket. Raise Overloaded if it follows a failed or unknown one."""
+    def admit(self, request: m.PublishInOrder) -> StreamPlace:
+        """Return a request's place. Raise Overloaded if it follows a failed or unknown one."""
         key = request.stream, request.partition
         earlier = self._last.pop(key, None)
         if not request.follows:
             earlier = None
         elif earlier is None or earlier.has_failed or earlier.sequence != request.sequence - 1:
             raise _out_of_order()
-        ticket = self._last[key] = Ticket(request.sequence, earlier)
+        place = self._last[key] = StreamPlace(request.sequence, earlier)
         if len(self._last) > _STREAMS_MAX:
             self._last.popitem(last=False)
-        return ticket
+        return place
 
 
 def _out_of_order() -> Overloaded:
