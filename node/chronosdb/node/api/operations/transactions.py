@@ -47,7 +47,7 @@ class TransactionOperations(BaseSession):
         `token` must be unique to the transaction. Repeating it returns the first outcome.
         """
         group = request.group
-        since_ms = request.since_ms
+        generation = request.since_ms
         self._admit(request.effects)
         self._check_results(request)
         held = decode_leases(request.leases)
@@ -64,17 +64,19 @@ class TransactionOperations(BaseSession):
         if opened and member and (member.topic, member.group) == (request.topic, group):
             member.note_ack(is_like_worker=sum(stop - start for start, stop in runs) == 1)
             for start, stop, attempt in held:
-                opened.resume(member, [(start, stop)], attempt, since_ms)
+                opened.resume(member, [(start, stop)], attempt, generation)
             if is_early:  # Before the ack, so that no story takes that for a success.
                 opened.add_attempts(member, runs, "started")
-            if (is_early or request.results) and opened.is_current(since_ms):
+            if (is_early or request.results) and opened.is_current(generation):
                 notes = await self._backend.reports.notes_of_commit(
                     leader, opened, member, request, is_early=is_early
                 )
 
         def are_leased() -> bool:
             own = leader.deliveries.opened_group(group)
-            return member is not None and own is not None and own.has_leases(member, held, since_ms)
+            return (
+                member is not None and own is not None and own.has_leases(member, held, generation)
+            )
 
         def settled() -> None:
             own = leader.deliveries.group(group)
