@@ -25,7 +25,7 @@ def lane(port: int, topic: str) -> Lane:
     def count(data: bytes) -> int:
         session.receive_data(data)
         acks = 0
-        while session.cut and (message := session.next_message()) is not None:
+        while session.has_input and (message := session.next_message()) is not None:
             if isinstance(message, (m.Failed, m.Closing)):
                 raise BenchError(f"server error: {message}")
             acks += isinstance(message, m.Published)

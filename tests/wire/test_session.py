@@ -156,6 +156,14 @@ def test_truncated_frame_is_detected() -> None:
     assert server.cut is False
 
 
+def test_a_whole_message_is_input_until_it_is_read() -> None:
+    client, server = pair()
+    server.receive_data(client.send(m.Ping(1)))
+    assert server.has_input is True
+    server.next_message()
+    assert server.has_input is False
+
+
 def test_a_message_larger_than_a_frame_cannot_be_sent() -> None:
     client, _ = pair()
     with pytest.raises(ProtocolError, match="the limit is 16777216"):

@@ -108,8 +108,13 @@ class Session:
         return message
 
     @property
+    def has_input(self) -> bool:
+        """Whether bytes have been received that `next_message` has not returned yet."""
+        return self._frames.partial
+
+    @property
     def cut(self) -> bool:
-        """Whether part of a message has been received, and the rest has not."""
+        """Whether a message is incomplete. Ask once `next_message` has returned None."""
         return self._frames.partial
 
     @property

@@ -244,7 +244,7 @@ class Connection:
         in_use = self._pending or self._sinks or self._replays or self._loan or self._loss
         if in_use or anyio.current_time() < self._next_loan_s:
             return None
-        if self._outgoing.is_idle and not self._session.cut:
+        if self._outgoing.is_idle and not self._session.has_input:
             recall = partial(self._outgoing.push, b"")
             self._loan = Loan.of(self._stream, self._next_request(), self._encode, recall)
         return self._loan
@@ -409,7 +409,7 @@ class Connection:
     def _note_read(self, nbytes: int, waiting_s: float) -> None:
         """Measure the link by a read that has waited since `waiting_s`."""
         self._received_s = now_s = self._now_s()
-        if not (is_continued := self._session.cut):
+        if not (is_continued := self._session.has_input):
             self._arriving_s = now_s
         elif now_s > self._arriving_s + _CRAWL_S and now_s < waiting_s + _CRAWL_S:
             self.transfers.crawled_s = now_s
