@@ -99,7 +99,7 @@ class ShortWait(Waiter):
         if group is None or group.keeps_history or not leader.may_show(self.offset):
             self.then(None)
         elif (state := settled_state(leader, name, position, ())) is not None:
-            if state != "acked" or (group.gate is not None and group.gate.paused):
+            if state != "acked" or (group.regulator is not None and group.regulator.paused):
                 self.then(None)
                 return
             result = self._result

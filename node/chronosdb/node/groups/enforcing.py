@@ -1,9 +1,9 @@
 """Applies the groups' stored controls to the deliveries of this node.
 
-A paused or limited group has one `Gate` on each node. The leader of the topic's partition 0 keeps
-the group's `Quota`, and each gate that has work asks it for a share. Without that leader, a limited
-group gets nothing. A quota is not stored: a new leader waits until the topic's other leaders have
-reported their leases, or else until the former shares have expired.
+A paused or limited group has one `Regulator` on each node. The leader of the topic's partition 0
+keeps the group's `Quota`, and each regulator that has work asks it for a share. Without that
+leader, a limited group gets nothing. A quota is not stored: a new leader waits until the topic's
+other leaders have reported their leases, or else until the former shares have expired.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from chronosdb.node.groups.controls import controls_of, in_force
 from chronosdb.node.groups.priority_topics import queue_topic
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.partition.delivering.gate import Gate
+from chronosdb.node.partition.delivering.regulator import Regulator
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.runtime.clocks.clock import Clock
@@ -35,7 +35,7 @@ from chronosdb.wire.errors import ChronosError, Overloaded
 
 #: A new leader waits at most this long: former shares expire, and nodes report their leases.
 _TAKEOVER_MS: Final = SHARE_MS + 500
-#: The least time between a gate's requests, so that each serves a batch under load.
+#: The least time between a regulator's requests, so that each serves a batch under load.
 _SPACING_S: Final = 0.002
 #: The pause after a request has failed, as while partition 0 changes its leader.
 _RETRY_MS: Final = 100
@@ -51,7 +51,7 @@ class _Keeper:
 
 
 class ControlEnforcer:
-    """The gates and quotas of one node. A group without controls has neither."""
+    """The regulators and quotas of one node. A group without controls has neither."""
 
     def __init__(
         self,
@@ -73,9 +73,9 @@ class ControlEnforcer:
         self._seen: SortedMap[GroupKey, GroupInfo] = SortedMap()
         #: The groups of each Celery or Django queue's priorities, as ordered sets.
         self._priorities: dict[GroupKey, dict[GroupKey, None]] = {}
-        self._gates: dict[GroupKey, Gate] = {}
+        self._regulators: dict[GroupKey, Regulator] = {}
         self._keepers: dict[str, _Keeper] = {}
-        #: The last census that each gate's quota has received, and the topics as last followed.
+        #: The last census that each regulator's quota has got, and the topics as last followed.
         self._reported: dict[GroupKey, Census] = {}
         self._topics: Mapping[str, TopicInfo] = {}
         #: Numbers this node's requests, also across restarts.
@@ -124,20 +124,20 @@ class ControlEnforcer:
             elif self._controlled.pop(key, None) is None:
                 continue
             self._apply(key)
-            if key not in self._gates and (keeper := self._keepers.get(key[0])) is not None:
+            if key not in self._regulators and (keeper := self._keepers.get(key[0])) is not None:
                 keeper.quotas.pop(key[1], None)
 
     def _follow_leaders(self) -> None:
         topics = self._metadata.view.topics
         before, self._topics = self._topics, topics
-        for key in self._gates if topics is not before else ():
+        for key in self._regulators if topics is not before else ():
             if topics.get(key[0]) is not before.get(key[0]):
                 self._report(key)
 
     def _report(self, key: GroupKey) -> None:
         """Ask for a share even without work, so that the quota need not wait for this node."""
         if self._has_news(key):
-            self._renew(key, self._gates[key])
+            self._renew(key, self._regulators[key])
 
     def _census(self, key: GroupKey) -> Census:
         if (info := self._metadata.view.topics.get(key[0])) is None:
@@ -170,85 +170,90 @@ class ControlEnforcer:
 
     def _apply(self, key: GroupKey) -> None:
         info = self._controlled.get(key)
-        gate = self._gates.get(key)
+        regulator = self._regulators.get(key)
         limits = _limits(info)
         paused = info is not None and bool(info.paused_ms)
-        is_changed = (limits, paused) != ((gate.limits, gate.paused) if gate else (Limits(), False))
+        is_changed = (limits, paused) != (
+            (regulator.limits, regulator.paused) if regulator else (Limits(), False)
+        )
         if is_changed:
-            gate = gate or self._gates.setdefault(
-                key, Gate(self._agenda, partial(self._renew, key))
+            regulator = regulator or self._regulators.setdefault(
+                key, Regulator(self._agenda, partial(self._renew, key))
             )
-            gate.configure(limits, paused=paused)
+            regulator.configure(limits, paused=paused)
             if limits == Limits() and not paused:
-                del self._gates[key]
+                del self._regulators[key]
                 self._reported.pop(key, None)
         for partition in self._consumers.partitions(key):
             self._apply_controls(partition, key)
             group = partition.deliveries.opened_group(key[1])
-            if is_changed and key in self._gates and group is not None:
+            if is_changed and key in self._regulators and group is not None:
                 group.empty_buffers()  # Buffered events would escape the controls.
 
     def _opened(self, partition: Partition, group: str) -> None:
         self._refresh()  # `run` may not have seen the latest metadata yet.
         self._apply_controls(partition, (partition.id.topic, group))
-        if (partition.id.topic, group) in self._gates:  # The partition is listed after this call.
+        if (
+            partition.id.topic,
+            group,
+        ) in self._regulators:  # The partition is listed after this call.
             self._agenda.soon(partial(self._report, (partition.id.topic, group)))
 
     def _apply_controls(self, partition: Partition, key: GroupKey) -> None:
         info = self._controlled.get(key)
         settings = info.controls if info else {}
         partition.deliveries.apply_controls(
-            key[1], settings, self._gates.get(key), _key_limits(info)
+            key[1], settings, self._regulators.get(key), _key_limits(info)
         )
 
-    def _renew(self, key: GroupKey, gate: Gate) -> None:
-        gate.changed.set()
-        if not gate.is_renewing and self._nursery is not None:
-            gate.is_renewing = True
-            self._nursery.start_soon(self._keep_share, key, gate)
+    def _renew(self, key: GroupKey, regulator: Regulator) -> None:
+        regulator.changed.set()
+        if not regulator.is_renewing and self._nursery is not None:
+            regulator.is_renewing = True
+            self._nursery.start_soon(self._keep_share, key, regulator)
 
-    async def _keep_share(self, key: GroupKey, gate: Gate) -> None:
-        """Renew a gate's share until it has reported that it needs none."""
-        while self._gates.get(key) is gate:
-            limits = gate.limits
+    async def _keep_share(self, key: GroupKey, regulator: Regulator) -> None:
+        """Renew a regulator's share until it has reported that it needs none."""
+        while self._regulators.get(key) is regulator:
+            limits = regulator.limits
             asked_s = trio.current_time()
-            demand = gate.surrender()
-            share = await self._ask(key, gate, demand)
-            if gate.limits == limits:
-                gate.accept(demand, share, asked_s + SHARE_MS / 1000)
-            if not (demand.leased or demand.wanted or gate.has_demand or self._has_news(key)):
+            demand = regulator.surrender()
+            share = await self._ask(key, regulator, demand)
+            if regulator.limits == limits:
+                regulator.accept(demand, share, asked_s + SHARE_MS / 1000)
+            if not (demand.leased or demand.wanted or regulator.has_demand or self._has_news(key)):
                 break
             await trio.sleep(_SPACING_S)
             with trio.move_on_after(share.renew_ms / 1000 - _SPACING_S):
-                await gate.changed.wait()
-        gate.is_renewing = False
+                await regulator.changed.wait()
+        regulator.is_renewing = False
 
     def _has_news(self, key: GroupKey) -> bool:
         """Tell whether the quota may be waiting for this node's census."""
-        gate = self._gates.get(key)
-        if gate is None or gate.limits == Limits() or not self._consumers.partitions(key):
+        regulator = self._regulators.get(key)
+        if regulator is None or regulator.limits == Limits() or not self._consumers.partitions(key):
             return False
         census = self._census(key)
         return census.is_complete and census != self._reported.get(key)
 
-    async def _ask(self, key: GroupKey, gate: Gate, demand: Demand) -> Share:
+    async def _ask(self, key: GroupKey, regulator: Regulator, demand: Demand) -> Share:
         census = self._census(key)
         request = f.AskQuota(*key, self._me, next(self._numbers), *demand, *census)
         try:
             reply = await self._broker.router.call(request)
         except ChronosError:
             return Share(renew_ms=_RETRY_MS)
-        if self._gates.get(key) is gate:
+        if self._regulators.get(key) is regulator:
             self._reported[key] = census
-        if gate.counts_moved and self._census(key) == (reply.counted_epochs, True):
-            gate.forget_moved()
+        if regulator.counts_moved and self._census(key) == (reply.counted_epochs, True):
+            regulator.forget_moved()
         return Share(reply.slots, reply.tokens, reply.renew_ms, reply.spare)
 
     async def _serve(self, partition: Partition, request: f.AskQuota) -> f.QuotaGranted:
         self._refresh()
-        gate = self._gates.get((request.topic, request.group))
+        regulator = self._regulators.get((request.topic, request.group))
         keeper = self._keeper(partition)
-        if gate is None or keeper is None or gate.limits == Limits():
+        if regulator is None or keeper is None or regulator.limits == Limits():
             raise Overloaded(f"this node has no limits of group {request.group!r}; try again")
         now_ms = _now_ms()
         info = self._broker.topic(request.topic)
@@ -263,7 +268,7 @@ class ControlEnforcer:
         quota.note(request.node, Census(request.epochs, request.is_complete))
         epochs = sum(info.epochs)
         is_settled = quota.settle(named, epochs, now_ms)
-        share = quota.ask(request.node, request.number, demand, gate.limits, now_ms)
+        share = quota.ask(request.node, request.number, demand, regulator.limits, now_ms)
         return f.QuotaGranted(*share, epochs if is_settled else 0)
 
 

@@ -23,7 +23,6 @@ from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.fork import Fork
-from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.group import Group, PassOn
 from chronosdb.node.partition.delivering.holds import Hold, Holds
@@ -31,6 +30,7 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.modes import RULES
 from chronosdb.node.partition.delivering.pool import Pool
+from chronosdb.node.partition.delivering.regulator import Regulator
 from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.delivering.sender import Sender, share_buffer
 from chronosdb.node.partition.reading.fetcher import Fetcher
@@ -234,7 +234,7 @@ class Dispatcher:
             self._agenda.soon(self._turn)
 
     def serve_now(self, group: Group) -> None:
-        """Serve a group at once, ahead of the others: when its gate admits it, or for a pull."""
+        """Serve a group ahead of the others: when its regulator admits it, or for a pull."""
         self._woken[group.name] = None
         self._woken.move_to_end(group.name, last=False)
         self._serve_woken()
@@ -324,22 +324,26 @@ class Dispatcher:
             group.set_policy(policy)
 
     def apply_controls(
-        self, name: str, settings: Mapping[str, int], gate: Gate | None, key_limits: KeyLimits
+        self,
+        name: str,
+        settings: Mapping[str, int],
+        regulator: Regulator | None,
+        key_limits: KeyLimits,
     ) -> None:
-        """Apply a group's controls, if it is open: retry settings, a gate, and limits per key.
+        """Apply a group's controls, if it is open: retry settings, a regulator, and limits per key.
 
-        `gate` is None unless the group is paused or limited.
+        `regulator` is None unless the group is paused or limited.
         """
         group = self._groups.get(name)
         if group is None or self._stopping:
             return
         group.settings = settings
         group.keeps_history = bool(settings.get("history"))
-        group.gate = gate
+        group.regulator = regulator
         group.set_policy(group.policy)
         group.limit_keys(key_limits)
-        if gate is not None:
-            gate.attach(group.queue)
+        if regulator is not None:
+            regulator.attach(group.queue)
         self._wake_group(name)
 
     def renew_group(self, name: str) -> None:
@@ -354,7 +358,7 @@ class Dispatcher:
             old.empty_buffers()
             old.close()
             self.open_group(name, old.policy, mode=old.mode)
-            self.apply_controls(name, old.settings, old.gate, old.key_limits)
+            self.apply_controls(name, old.settings, old.regulator, old.key_limits)
             self.set_members(name, old.pool, joined=old.joined)
 
     def is_stale(self, name: str) -> bool:
@@ -600,8 +604,8 @@ class Dispatcher:
             group.settle_stopped()
         if self.sender.send(group, now):
             return True
-        if group.gate is not None:
-            group.gate.review()
+        if group.regulator is not None:
+            group.regulator.review()
         if (len(group.pool.members) > 1 or group.former) and queue.leased:
             self._request_returns(group, now)
         else:

@@ -20,13 +20,13 @@ from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.buffers import Buffers
 from chronosdb.node.partition.delivering.endings import Endings
 from chronosdb.node.partition.delivering.failures import CRASH_TEXT, Cause
-from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import PARENT, Member, Need, ReturnRequests
 from chronosdb.node.partition.delivering.modes import Rules
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.reasons import HeldLeases, Reason
+from chronosdb.node.partition.delivering.regulator import Regulator
 from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import (
@@ -94,7 +94,7 @@ class Group:
     #: The time that consumers are given as `since_ms`, or 0 if the generation is that time.
     reset_ms: int
     #: None unless the group is paused or limited.
-    gate: Gate | None = None
+    regulator: Regulator | None = None
     #: The members that receive this partition; at most one in an ordered group.
     pool: Pool = field(default_factory=Pool)
     #: In an ordered group, the member that `pool` last had.
@@ -215,7 +215,7 @@ class Group:
             self.limiter.pacer.restore(starts, now.monotonic_ms + PERMIT_MS)
 
     def close(self, *, moves: bool = False) -> None:
-        """Detach the group from its pool, gate and timers. With `moves`, a new leader follows."""
+        """Detach the group from its pool, regulator and timers. With `moves`, a leader follows."""
         self.grace.close()
         if self.stops is not None:
             self.host.agenda.cancel(self.stops.tell)
@@ -227,8 +227,8 @@ class Group:
         self._leave_pool()
         self.host.agenda.cancel(self.host.wake)
         self.reader.release()
-        if self.gate is not None:
-            self.gate.detach(self.queue, moves=moves)
+        if self.regulator is not None:
+            self.regulator.detach(self.queue, moves=moves)
 
     def _leave_pool(self) -> None:
         """Stop waiting for the pool's members, and keeping them free for isolated events."""
@@ -330,8 +330,8 @@ class Group:
         member.begin_lease(self.queue.policy.ack_timeout_ms)
         if self.rules.is_ordered and member not in (self.owner, *self.former):
             self.former.append(member)
-        if self.gate is not None:
-            self.gate.attach(self.queue)
+        if self.regulator is not None:
+            self.regulator.attach(self.queue)
         self.count_slots(member)
         if self.stops is not None:
             self.host.agenda.soon(self.stops.tell)
@@ -412,8 +412,8 @@ class Group:
                 self.endings.requeue(interrupted, put_off, has_started=None)
             self.endings.requeue(interrupted, HeldLeases(runs, attempt), has_started=None)
         returned = held - self.queue.in_flight(member.id)
-        if cause == "unstarted" and self.gate is not None:
-            self.gate.refund(returned)
+        if cause == "unstarted" and self.regulator is not None:
+            self.regulator.refund(returned)
         if member.slots is not None:
             member.slots.slow_down(returned)
         member.idle = False
@@ -425,8 +425,8 @@ class Group:
         held = self.queue.in_flight(member.id)
         cause = Cause(Reason.UNSTARTED, member=member)
         self.endings.requeue(cause, HeldLeases(runs, attempt), has_started=False)
-        if self.gate is not None:
-            self.gate.refund(held - self.queue.in_flight(member.id))
+        if self.regulator is not None:
+            self.regulator.refund(held - self.queue.in_flight(member.id))
         self.host.wake()
 
     def claim(
@@ -715,7 +715,9 @@ class Group:
         fired = self.host.committer.end_position
         if self.queue.withheld.count:
             self.host.agenda.soon(self.grace.review)
-        may_unpause = self.queue.is_full or self.former or self.gate is not None or self.saved.loans
+        may_unpause = (
+            self.queue.is_full or self.former or self.regulator is not None or self.saved.loans
+        )
         acked: list[Run] = []
         # Copy the runs first, because they may be a view of the queue that we change.
         visible = self.queue.visible

@@ -65,6 +65,6 @@ class Holds:
             hold = Hold.ORDER
         elif group.is_sweeping:
             hold = Hold.SWEEP
-        elif group.gate is not None and group.gate.is_shut:
-            hold = Hold.PAUSE if group.gate.paused else Hold.LIMIT
+        elif group.regulator is not None and group.regulator.is_shut:
+            hold = Hold.PAUSE if group.regulator.paused else Hold.LIMIT
         return hold

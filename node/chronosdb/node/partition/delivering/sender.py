@@ -55,8 +55,8 @@ _RETURN_MS: Final = 200
 #: once.
 _SWEEP_AFTER: Final = 16
 _SWEEP_EVENTS: Final = 1024
-#: Under these holds, a turn goes on until a later step stops it. A group must reach its gate, for
-#: example, to get a place in the line there.
+#: Under these holds, a turn goes on until a later step stops it. A group must reach its regulator,
+#: for example, to get a place in the line there.
 _PREPARED: Final = frozenset({None, Hold.PAUSE, Hold.LIMIT, Hold.SWEEP})
 
 
@@ -64,7 +64,7 @@ class Sender:
     """Sends one partition's events to the members of its groups.
 
     `spawn` runs a background read. `turn` serves a group at once, and is the callback by which a
-    gate admits a group that had to wait.
+    regulator admits a group that had to wait.
     """
 
     def __init__(
@@ -108,7 +108,7 @@ class Sender:
                 group.wait_for_members(has_events=True)
                 return False
             limit = min(step, turn, _capacity(group, member))
-            if taken >= turn or (group.gate and not (limit := self._admit(group, limit))):
+            if taken >= turn or (group.regulator and not (limit := self._admit(group, limit))):
                 group.pool.note_backlog(group.host.wake, has_events=True)
                 return taken >= turn
             expiry = GroupFilter(
@@ -167,11 +167,13 @@ class Sender:
 
     def _admit(self, group: Group, limit: int) -> int:
         """Return how many events a paused or limited group may be sent now, up to `limit`."""
-        gate = group.gate
-        assert gate is not None
+        regulator = group.regulator
+        assert regulator is not None
         unsent = group.queue.lag(self._committer.end_position) - group.queue.leased
-        admitted = gate.admit(group.queue, max(1, min(limit, unsent)), partial(self._turn, group))
-        if gate.paused:
+        admitted = regulator.admit(
+            group.queue, max(1, min(limit, unsent)), partial(self._turn, group)
+        )
+        if regulator.paused:
             group.reader.release()
         # Divide by the members, rounding up, so that one does not buffer events that others could
         # start.
@@ -283,7 +285,7 @@ def _next_member(group: Group) -> Member | None:
 def _capacity(group: Group, member: Member) -> int:
     """Return how many events to send to the member that `_next_member` has just picked."""
     if member.slots is not None:
-        has_rate = group.gate is not None and group.gate.limits.rate is not None
+        has_rate = group.regulator is not None and group.regulator.limits.rate is not None
         member.slots.enforce(is_enforced=has_rate or group.rules.enforces_slots)
         group.buffers = group.buffers or Buffers(group.host, group.queue, group.pool)
     return max(1, member.capacity())  # It had a free slot a moment ago, or had no limit.
@@ -302,7 +304,7 @@ def _lease(
 
 
 def _deliver(group: Group, member: Member, frame: Deliver, count: int) -> None:
-    """Send a member a frame of `count` events, and charge them to the group's gate.
+    """Send a member a frame of `count` events, and charge them to the group's regulator.
 
     Events that the member must claim before it starts them are marked in the frame.
     """
@@ -318,8 +320,8 @@ def _deliver(group: Group, member: Member, frame: Deliver, count: int) -> None:
     group.pass_turn()
     if group.pool.sole is None:
         group.pool.end_turn(member)
-    if group.gate is not None:
-        group.gate.spend(group.queue, count)
+    if group.regulator is not None:
+        group.regulator.spend(group.queue, count)
     group.return_requests.add(member)
     if group.buffers is not None and not group.rules.is_ordered:
         group.buffers.add(member, count)

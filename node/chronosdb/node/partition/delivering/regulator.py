@@ -1,4 +1,4 @@
-"""The gate that enforces a group's pause, rate and concurrency for all partitions of one node.
+"""Enforces a group's pause, rate and concurrency for all partitions of one node.
 
 The limits apply to the whole cluster. A task in the `groups` package gets this node a `Share` of
 them, and renews it with `surrender` and `accept`. `chronosdb.sched.quota` explains shares, tokens
@@ -23,14 +23,14 @@ from chronosdb.sched.quota import UNLIMITED
 _MOVE_S: Final = 1.5
 
 
-class Gate:
+class Regulator:
     """Spends this node's share of a group's limits. Partitions that wait for it take turns.
 
     Each partition is represented by its `GroupQueue`. `on_demand` is called when the share should
     be renewed early.
     """
 
-    def __init__(self, agenda: Agenda, on_demand: Callable[[Gate], None]) -> None:
+    def __init__(self, agenda: Agenda, on_demand: Callable[[Regulator], None]) -> None:
         self._agenda = agenda
         self._on_demand = on_demand
         self.paused = False
