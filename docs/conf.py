@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import shutil
 from collections.abc import Iterator
-from importlib import import_module, metadata
+from importlib import metadata
 from pathlib import Path
+from pkgutil import resolve_name
 
 import django
 from django.conf import settings
 from pygments.lexers.special import TextLexer
 from sphinx.application import Sphinx
-from sphinx.environment import BuildEnvironment
-from sphinx.util import logging
 
 from chronosdb.node.configuration.config import SETTINGS
 from chronosdb.node.configuration.setting_sources import PREFIX
@@ -44,24 +44,40 @@ html_title = f"{project} {release}"
 html_show_copyright = False
 html_copy_source = False
 
-#: Every name in the `__all__` of these modules must be in the reference.
-_PUBLIC = (
-    "client",
-    "client.sync",
-    "testing",
-    "contrib.outbox",
-    "contrib.otel",
-    "contrib.sentry",
-    "contrib.django",
-)
+#: A module and its names, on a page of the Python reference. `Class.member` is shown apart from its class.
+_NAMES = re.compile(r"^```names (\S+)\n([^`]*)```", re.MULTILINE)
 
 
 def _navigation(readme: str) -> Iterator[str]:
     """Make a section of the sidebar from each row of the README's table of pages."""
     table = readme.partition("\n## Documentation\n")[2]
     for caption, cell in re.findall(r"^\| ([\w ]+) \| (\[.*) \|$", table, re.MULTILINE):
-        pages = "\n".join(re.findall(r"\]\((.+?)\.md\)", cell))
-        yield f"```{{toctree}}\n:caption: {caption}\n:hidden:\n\n{pages}\n```"
+        yield _toctree(cell, f":caption: {caption}\n")
+
+
+def _toctree(links: str, options: str = "") -> str:
+    pages = "\n".join(re.findall(r"\]\((.+?)\.md\)", links))
+    return f"\n```{{toctree}}\n{options}:hidden:\n\n{pages}\n```"
+
+
+def _autodoc(block: re.Match[str]) -> str:
+    """Turn a block of names into autodoc's directives."""
+    module = block[1]
+    integrators = Path(__file__).with_name("reference").joinpath("python-integrators.md")
+    lines = [f".. currentmodule:: {module}"]
+    for name in block[2].split():
+        value = resolve_name(f"{module}:{name}")
+        if "." in name:
+            lines.append(f".. auto{'method' if callable(value) else 'property'}:: {name}")
+        elif not inspect.isclass(value):
+            lines.append(f".. autofunction:: {name}")
+        else:
+            lines.append(
+                f".. auto{'exception' if issubclass(value, Exception) else 'class'}:: {name}"
+            )
+            if members := re.findall(rf"\b{name}\.(\w+)", integrators.read_text()):
+                lines.append(f"   :exclude-members: {', '.join(members)}")
+    return "\n".join(["```{eval-rst}", *lines, "```"])
 
 
 def _settings() -> Iterator[str]:
@@ -81,20 +97,16 @@ def _complete(app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += "".join(f"\n![{plot.stem}](/build/plots/{plot.name})\n" for plot in plots)
     if page == root_doc:
         source[0] = "\n\n".join([source[0], *_navigation(source[0])])
+    elif page == "docs/reference/python":
+        source[0] += _toctree(source[0])
+    elif page.startswith("docs/reference/python-"):
+        source[0] = _NAMES.sub(_autodoc, source[0])
     elif page == "docs/reference/settings":
         source[0] = "\n\n".join([source[0], *_settings()])
     elif ("/" in page and not page.startswith("docs/")) or page.startswith(
         ("docs/measured", "SEC")
     ):
         source[0] = f"---\norphan: true\n---\n{source[0]}"  # Only links lead to these.
-
-
-def _check_reference(_app: Sphinx, env: BuildEnvironment) -> None:
-    documented = env.domains.python_domain.objects
-    for module in (f"chronosdb.{name}" for name in _PUBLIC):
-        for name in import_module(module).__all__:
-            if f"{module}.{name}" not in documented:
-                logging.getLogger(__name__).warning("the reference lacks %s.%s", module, name)
 
 
 def _add_index(app: Sphinx, error: Exception | None) -> None:
@@ -108,5 +120,4 @@ def setup(app: Sphinx) -> None:
     django.setup()
     app.add_lexer("hex", TextLexer)
     app.connect("source-read", _complete)
-    app.connect("env-check-consistency", _check_reference)
     app.connect("build-finished", _add_index)
