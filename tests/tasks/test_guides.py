@@ -1,4 +1,4 @@
-"""The recipes of docs/tasks.md, and the tutorial's service as real processes."""
+"""The examples of docs/tasks.md and docs/recipes.md, and the tutorial's service as real processes."""
 
 import os
 import subprocess
@@ -23,22 +23,62 @@ SCRIPTS = Path(sys.executable).parent
 *SERVICE, TEST = (one.body for one in steps(read("docs/tutorial.md")) if one.language == "python")
 
 
-@pytest.fixture
-def guide():
+def module_of(page):
     names = {"__name__": __name__}
-    for step in steps(read("docs/tasks.md")):
-        exec(compile(step.body, "docs/tasks.md", "exec", dont_inherit=True), names)
+    for step in steps(read(page)):
+        exec(compile(step.body, page, "exec", dont_inherit=True), names)
     return SimpleNamespace(**names)
 
 
-async def test_the_recipe_for_a_result(guide, db):
-    async with guide.jobs.running(db):
-        assert await guide.buy() == guide.Receipt(95)
+@pytest.fixture
+def guide():
+    return module_of("docs/recipes.md")
+
+
+async def test_the_first_example_of_tasks(db):
+    page = module_of("docs/tasks.md")
+    async with page.jobs.running(db):
+        assert await page.buy() == page.Receipt(95)
+
+
+@pytest.mark.parametrize(
+    ("cents", "worker", "answer"),
+    [
+        (95, True, "paid 95"),
+        (0, True, "failed: ValueError: nothing to pay"),
+        (95, False, "not yet"),
+    ],
+)
+async def test_the_recipe_for_a_result(guide, db, cents, worker, answer):
+    async with guide.jobs.running(db, worker=worker):
+        await guide.pay.using(message_id="a").send("a", cents)
+        assert await guide.outcome("a") == answer
 
 
 async def test_the_recipe_for_progress(guide, db):
     async with guide.jobs.running(db):
-        assert await (await guide.resize.send(["a", "b"])).result() == 2
+        job = await guide.pay_slowly.send({"a": 1, "b": 0})
+        await trio.sleep(1)
+        assert (await job.status()).progress == {"done": 1, "of": 2}
+
+
+async def test_the_recipe_for_retry_settings_outlasts_a_restart(guide, db):
+    async with guide.jobs.running(db):
+        await guide.keep_trying()
+    async with guide.jobs.running(db):
+        job = await guide.pay.send("a", 0)
+        with pytest.raises(JobFailed):
+            await job.result()
+    assert len((await db.story("shop.pay", job.id)).of("tasks").failures) == 6
+
+
+async def test_the_recipe_for_retry_settings_runs_failed_jobs_again(guide, db):
+    async with guide.jobs.running(db):
+        job = await guide.pay.send("a", 0)
+        await trio.sleep(10)
+        await guide.keep_trying()
+        await trio.sleep(1)
+        assert (await job.status()).state == "retrying"
 
 
 async def test_the_recipe_for_the_final_failure(guide, db):
@@ -70,11 +110,26 @@ def test_the_service_has_at_most_fifty_lines():
     assert len([line for line in "".join(SERVICE).splitlines() if line]) <= 50
 
 
+MORE_TESTS = """
+
+@pytest.mark.parametrize("call", ["DELETE /bookings/b", "GET /bookings/b/receipt", "GET /exports/b"])
+def test_an_unknown_id_gets_404(web, call):
+    assert web.request(*call.split()).status_code == 404
+
+
+def test_a_failed_payment_gets_409(web, chronos_node, monkeypatch):
+    monkeypatch.setattr(bookings, "charge", AsyncMock(side_effect=OSError))
+    web.post("/bookings/ann/payment", params={"cents": 95})
+    chronos_node.advance(hours=1, wait_for="*")
+    assert web.get("/bookings/ann/receipt").status_code == 409
+"""
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("check", [["pytest", "-q"], ["mypy", "--strict", "bookings.py"]])
 def test_the_tutorial_passes_its_checks(tmp_path, check):
     (tmp_path / "bookings.py").write_text("\n\n".join(SERVICE))
-    (tmp_path / "test_bookings.py").write_text(TEST)
+    (tmp_path / "test_bookings.py").write_text(TEST + MORE_TESTS)
     command = [sys.executable, "-m", *check]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
