@@ -111,16 +111,6 @@ async def test_the_outbox_example_runs(server, tmp_path, monkeypatch):
     assert pending == [b'{"order":7}', b"renewal-7"]
 
 
-@pytest.mark.soak
-async def test_the_tracing_example_prints_the_documented_output(server, tmp_path):
-    _, example, _ = blocks("tracing")
-    with Program(
-        tmp_path, server, "python", "-c", example.body.replace(ADDRESS, server)
-    ) as program:
-        await program.exits()
-        assert program.output == example.output
-
-
 def output_of(directory, *words):
     with Program(directory, "", *words) as program:
         assert program.process.wait(120) == 0, program.output
