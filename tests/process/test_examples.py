@@ -83,7 +83,9 @@ GUIDES: Final = (
 )
 
 
-@pytest.mark.parametrize("pages", [GUIDES, ("transactions", "jobs")], ids=["guides", "transactions"])
+@pytest.mark.parametrize(
+    "pages", [GUIDES, ("transactions", "jobs")], ids=["guides", "transactions"]
+)
 async def test_the_code_in_the_guides_runs(pages: tuple[str, ...], start_node: StartNode) -> None:
     """The code blocks run in order against one node.
 
