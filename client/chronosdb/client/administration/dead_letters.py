@@ -257,7 +257,7 @@ def _found(topic: str, partition: int, stored: Letter, since_ms: int | None) -> 
     return Found(partition, stored.position, letter, row)
 
 
-class _Pacer:
+class _RateLimit:
     """Spaces out batches of events to keep to a rate per second; None means no limit."""
 
     def __init__(self, rate: float | None) -> None:
@@ -357,12 +357,12 @@ class DeadLetters:
             InvalidArgument: an argument is invalid.
             Conflict: the cluster's upgrade to this version is not finalized.
         """
-        pacer = _Pacer(rate)
+        rate_limit = _RateLimit(rate)
         request = partial(
             m.RetryDeadLetters,
             topic=check_name("topic", topic),
             group=None if group is None else check_name("group", group),
-            limit=pacer.batch_size,
+            limit=rate_limit.batch_size,
         )
         retried = skipped = 0
         for some, extent in await self._retry_batches(
@@ -370,9 +370,9 @@ class DeadLetters:
         ):
             remaining = extent
             while remaining is None or remaining:
-                await pacer.wait()
+                await rate_limit.wait()
                 done = await self._cluster.call(request(0, ids=some, remaining=remaining))
-                pacer.sent(done.retried)
+                rate_limit.sent(done.retried)
                 retried = retried + done.retried
                 skipped = skipped + done.skipped
                 remaining = done.remaining
@@ -411,7 +411,7 @@ class DeadLetters:
             NotFound: no such topic.
             InvalidArgument: `rate` is not a positive number.
         """
-        pacer = _Pacer(rate)
+        rate_limit = _RateLimit(rate)
         count = 0
         # Do not trust the topic in a letter's headers, which anyone who may publish to the
         # dead-letter topic can set.
@@ -421,10 +421,10 @@ class DeadLetters:
             page = _events_among(letters)
             if page and not count:
                 await self._warn_of_other_groups(source, page[0].letter)
-            for start in range(0, len(page), pacer.batch_size):
-                portion = page[start : start + pacer.batch_size]
-                await pacer.wait()
-                pacer.sent(len(portion))
+            for start in range(0, len(page), rate_limit.batch_size):
+                portion = page[start : start + rate_limit.batch_size]
+                await rate_limit.wait()
+                rate_limit.sent(len(portion))
                 await self._publish(source, portion)
                 await self._settle(topic, portion, "redriven")
                 count += len(portion)

@@ -26,9 +26,9 @@ from chronosdb.client.publishing.capacity import Capacity
 from chronosdb.client.publishing.failures import UnseenFailures
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
+from chronosdb.client.publishing.link_estimate import LinkEstimate
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.outcomes import Outcome, PublishEach, PublishMany, publish_each
-from chronosdb.client.publishing.pace import Pace
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.seams import Seams
@@ -175,7 +175,7 @@ class BufferedPublisher:
         self._capacity = Capacity(max_buffered, max_buffered_bytes or BUFFER_BYTES)
         self._grows_in_outage = max_buffered_bytes is None
         self._transfers = transfers or Transfers()
-        self._pace = Pace()
+        self._link = LinkEstimate()
         self._batches = 0
         self._is_watching = False
         self._queues: defaultdict[int, _Queue] = defaultdict(_Queue)
@@ -289,7 +289,7 @@ class BufferedPublisher:
     async def _watch_full_buffer(self) -> None:
         """Look for an outage, for as long as the limit on bytes is reached."""
         while self._capacity.lacks_bytes and not self._closed:
-            if self._batches and self._pace.is_stalled(self._transfers.crawled_s):
+            if self._batches and self._link.is_stalled(self._transfers.crawled_s):
                 self._stall()
             await anyio.sleep(_CHECK_S)
         self._is_watching = False
@@ -359,21 +359,21 @@ class BufferedPublisher:
         if queue.has_failed:
             return math.inf  # Small batches would each wait for their own timeout.
         part = (len(queue.waiting) + queue.events) / max(1, len(self._unsettled))
-        return self._pace.window * min(most, max(part, 1 / len(self._queues)))
+        return self._link.window * min(most, max(part, 1 / len(self._queues)))
 
     async def _send(self, queue: _Queue) -> None:
         batch, nbytes = queue.take(self._max_batch, self._share(queue, 1 / _IN_FLIGHT))
         if queue.waiting:  # Schedule the remainder now to preserve order.
             self._tasks.start_soon(self._send_soon, queue)
         if not self._batches:
-            self._pace.begin()
+            self._link.begin()
         sent_s = anyio.current_time()
         self._batches += 1
         outcomes = await self._publish([sent.event for sent in batch])
         self._batches -= 1
         queue.finish(outcomes, nbytes)
         if not queue.has_failed:
-            self._pace.confirm(nbytes, sent_s)
+            self._link.confirm(nbytes, sent_s)
         self._settle_all(batch, outcomes)
         # An error's traceback can reach this stack frame, and must not keep the handles alive.
         batch.clear()

@@ -53,7 +53,7 @@ class Replay:
         self._is_following = False
         #: The topic's partition count; 0 until iteration starts.
         self._count = 0
-        self._pace = None if speed is None else _Pace(speed)
+        self._playback = None if speed is None else _Playback(speed)
         #: Each partition's resume point as of the last switch between partitions.
         self._places = places
         self._sources: list[Source] = []
@@ -81,8 +81,8 @@ class Replay:
         if source is None:
             self._close()
             raise StopAsyncIteration
-        if self._pace is not None:
-            await self._pace.wait(source.time_ms)
+        if self._playback is not None:
+            await self._playback.wait(source.time_ms)
         return self._take(source)
 
     def take(self, limit: int) -> list[ReplayedEvent]:
@@ -93,7 +93,7 @@ class Replay:
         """
         check_count("limit", limit, 1, MAX_CREDITS)
         events: list[ReplayedEvent] = []
-        if self._closed or self._pace is not None or not self._stages:
+        if self._closed or self._playback is not None or not self._stages:
             return events
         with suppress(ChronosError):  # The next `__anext__` raises the error.
             while len(events) < limit and (source := self._stages[0].ready()) is not None:
@@ -244,8 +244,8 @@ class Replay:
                 source.close()
 
 
-class _Pace:
-    """A pacer that reproduces the original intervals between events, divided by `speed`."""
+class _Playback:
+    """Reproduces the original intervals between events, divided by `speed`."""
 
     def __init__(self, speed: float) -> None:
         self._speed = speed

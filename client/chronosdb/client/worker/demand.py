@@ -41,7 +41,7 @@ _CALM_S: Final = 3.0
 _STRIDE: Final = 16
 
 
-class _Pace:
+class _Throughput:
     """Counts the calls that end in some slots."""
 
     def __init__(self, slots: int) -> None:
@@ -79,7 +79,7 @@ class _Share:
     lane: HandlerLane | None
     inbox: Inbox
     windows: Windows
-    pace: _Pace
+    throughput: _Throughput
     #: Its level's count of calls when it was last found slow, and when it last ended one.
     when_slow: int = 0
     when_used: int = -_FORGET
@@ -88,7 +88,7 @@ class _Share:
     #: `Intake.asked` at the last tick.
     asked: int = 0
 
-    def is_racing(self, level: _Pace) -> bool:
+    def is_racing(self, level: _Throughput) -> bool:
         """Tell whether it has made very many calls since the last tick."""
         return self.intake.asked - self.asked > 8 * _STRIDE * level.slots
 
@@ -110,9 +110,9 @@ class _Share:
 
 @dataclass(slots=True)
 class _Level:
-    """The handlers of one priority, in turn. `pace` counts the calls whose slots they could have had."""
+    """One priority's handlers, in turn. `throughput` counts calls whose slots they could have had."""
 
-    pace: _Pace
+    throughput: _Throughput
     shares: dict[_Share, None] = field(default_factory=dict)
     #: The turns that it has taken. If they are many, they last until this count, or the next tick.
     taken: int = 0
@@ -136,11 +136,13 @@ class Demand:
     ) -> None:
         """Add a handler, before its tasks start."""
         slots = handler.concurrency if self._turns is None else self._turns.limit
-        level = self._levels.setdefault(handler.priority, _Level(_Pace(slots)))
+        level = self._levels.setdefault(handler.priority, _Level(_Throughput(slots)))
         self._levels = dict(sorted(self._levels.items(), reverse=True))
         settlement = settlement_of(events)
         windows = settlement.membership.windows
-        share = _Share(handler, intake, lane, settlement.inbox, windows, _Pace(handler.concurrency))
+        share = _Share(
+            handler, intake, lane, settlement.inbox, windows, _Throughput(handler.concurrency)
+        )
         level.shares[share] = None
         share.inbox.on_sharing = partial(self._note_sharing, share)
         self._note_sharing(share)
@@ -179,24 +181,24 @@ class Demand:
         had_slow = self._has_slow
         is_active = self._has_slow = False
         for level in self._levels.values():
-            pace = level.pace
+            throughput = level.throughput
             level.refill_at = 0
             is_full = self._turns is not None and not self._turns.free
             # Left to themselves, the nodes would each send an event for each of a handler's slots.
-            sent = (share.pace.slots * share.windows.sources for share in level.shares)
-            ended = pace.within(_SLOW_S)
-            is_slow = is_full and (ended < pace.slots or 3 * ended < sum(sent))
-            is_recent = pace.within(_RECENT_S + _TICK_S) > 0
+            sent = (share.throughput.slots * share.windows.sources for share in level.shares)
+            ended = throughput.within(_SLOW_S)
+            is_slow = is_full and (ended < throughput.slots or 3 * ended < sum(sent))
+            is_recent = throughput.within(_RECENT_S + _TICK_S) > 0
             for share in level.shares:
                 inbox = share.inbox
-                own = share.pace
-                is_racing = share.is_racing(pace)
+                own = share.throughput
+                is_racing = share.is_racing(throughput)
                 share.intake.stride = _STRIDE if is_racing and not had_slow else 1
                 share.asked = share.intake.asked
                 is_busy = not share.intake.waiting and own.within(_SLOW_S) < own.slots
-                is_quick = pace.ended >= share.when_slow + max(_FORGET, 4 * own.slots)
+                is_quick = throughput.ended >= share.when_slow + max(_FORGET, 4 * own.slots)
                 if share.applies and (is_slow or is_busy):
-                    share.when_slow = pace.ended
+                    share.when_slow = throughput.ended
                     inbox.outdated = self._changed
                 elif inbox.outdated and is_quick:
                     share.windows.lift()
@@ -226,18 +228,18 @@ class Demand:
 
     def _note_end(self, share: _Share, own: _Level) -> None:
         """Count a call. This runs before any task can take its slot, which may then wait for an answer."""
-        if share.intake.asked > share.pace.slots:
-            share.pace.add()
-            share.when_used = own.pace.ended
+        if share.intake.asked > share.throughput.slots:
+            share.throughput.add()
+            share.when_used = own.throughput.ended
             for level in self._levels.values():
-                level.pace.add()
+                level.throughput.add()
                 if level is own:
                     break
         self._is_calm = False
         if self._has_slow:
             self._active.fire()
             self._update()
-        elif share.is_racing(own.pace):  # A short burst may be over before the next tick.
+        elif share.is_racing(own.throughput):  # A short burst may be over before the next tick.
             share.intake.stride = _STRIDE
 
     def _update(self) -> None:
@@ -246,7 +248,7 @@ class Demand:
         free = self._turns.free if self._turns else sum(s.intake.waiting for s in levels[0].shares)
         taken = 0
         for level in levels if self._has_slow else ():
-            if level.pace.ended >= level.refill_at:
+            if level.throughput.ended >= level.refill_at:
                 self._deal(
                     level, free, taken, _RECENT_S if level is levels[-1] else _URGENT_RECENT_S
                 )
@@ -254,7 +256,7 @@ class Demand:
 
     def _deal(self, level: _Level, free: int, taken: int, span_s: float) -> None:
         """Set a level's windows for the turns that are not `taken`."""
-        ahead = level.pace.ahead(span_s)
+        ahead = level.throughput.ahead(span_s)
         count = max(0, free + ahead - taken)
         # The first in line get the turns. The others matter only if they have events to hand back.
         line: list[tuple[_Share, int, bool]] = []
@@ -262,16 +264,16 @@ class Demand:
         takers = 0
         for share in sorted(filter(_Share.matters, level.shares), key=attrgetter("is_taking")):
             inbox = share.inbox
-            is_likely = self._is_calm or share.when_used + _FORGET > level.pace.ended
+            is_likely = self._is_calm or share.when_used + _FORGET > level.throughput.ended
             if not inbox.is_shut or (takers < count and (is_likely or not inbox.is_dormant)):
-                later = ahead if share.pace.slots >= level.pace.slots else 0
+                later = ahead if share.throughput.slots >= level.throughput.slots else 0
                 most = share.intake.waiting - share.is_taking + later if takers < count else 0
                 limits.append(most and min(most, share.supply))
                 line.append((share, most, is_likely))
                 takers += limits[-1] > 0
         dealt = deal(count, limits)
         spare = count - sum(dealt)
-        excess = -2 * (free + level.pace.kept(span_s))
+        excess = -2 * (free + level.throughput.kept(span_s))
         # Between quick calls, a node that may have events is not asked anew, which others wait for.
         least = excess < 0 and not (count or taken)
         for (share, most, is_likely), turns in zip(line, dealt, strict=True):
@@ -281,10 +283,10 @@ class Demand:
             own = kept = int(share.is_taking)
             waiting = share.intake.waiting
             # What waits for the handler's own concurrency takes no turn from another.
-            is_capped = share.pace.slots < level.pace.slots and turns + own >= waiting
+            is_capped = share.throughput.slots < level.throughput.slots and turns + own >= waiting
             if is_capped:
-                own += share.pace.ahead(span_s)
-                kept += 2 * (turns + share.pace.kept(span_s))
+                own += share.throughput.ahead(span_s)
+                kept += 2 * (turns + share.throughput.kept(span_s))
             possible = own + max(least and not is_capped, min(most, max(1, turns + spare)))
             unasked = possible if spare and is_likely else 0
             share.windows.set(own + turns, possible, unasked, is_idle=min(free, waiting) > 0)
@@ -295,4 +297,4 @@ class Demand:
             if not inbox.is_shut and (ahead or share.windows.is_asking):
                 self._active.fire()  # A tick must end this.
         level.taken = count - spare
-        level.refill_at = 0 if spare or taken else level.pace.ended + ahead // 3
+        level.refill_at = 0 if spare or taken else level.throughput.ended + ahead // 3

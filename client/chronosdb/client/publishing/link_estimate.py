@@ -14,7 +14,7 @@ _WINDOW_BYTES_MIN: Final = 4 * 1024 * 1024
 _OUTAGE_S: Final = 2.0
 
 
-class Pace:
+class LinkEstimate:
     """The bytes that a publisher should have in flight, and the silence that it should expect."""
 
     def __init__(self) -> None:
