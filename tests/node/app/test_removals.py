@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError
-from chronosdb.node.runtime.scheduling import pacer
+from chronosdb.node.runtime.scheduling import yielder
 from tests.node.backup.support import Vault
 from tests.support.chores import make_work
 from tests.support.http_api import Api
@@ -54,7 +54,7 @@ class Halt:
         self._file = file
         self._left = nth
         self._until_s = 0
-        monkeypatch.setattr(pacer, "_BATCH", 1)
+        monkeypatch.setattr(yielder, "_BATCH", 1)
         for owner, name in ((trio.lowlevel, "checkpoint"), (trio.Event, "wait")):
             monkeypatch.setattr(owner, name, self._after(getattr(owner, name)))
 

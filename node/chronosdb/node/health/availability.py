@@ -16,7 +16,7 @@ from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.peers.fanout_messages import NodeReading
 from chronosdb.node.replication.quorum import default_min_insync, quorum
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
 from chronosdb.raft.machine.by_machine import MachineOf, machine_count
 from chronosdb.raft.machine.sites import sites_of
@@ -50,7 +50,7 @@ async def survey_partitions(
     The nodes in `heard` are known to be running, with or without a report.
     """
     survey = PartitionSurvey()
-    pacer = Pacer()
+    yielder = Yielder()
     running = {*readings, *heard}
     up = {
         name
@@ -73,7 +73,7 @@ async def survey_partitions(
             ):
                 survey.affected[kind] += 1
                 affected.setdefault(kind, []).append(index)
-            await pacer.step()
+            await yielder.step()
         survey.problems += [_topic_problem(topic.name, *one) for one in affected.items()]
     return survey
 

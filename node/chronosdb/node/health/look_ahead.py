@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.health.report import abbreviated
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 
@@ -14,11 +14,11 @@ from chronosdb.wire.problems import ProblemKind
 async def look_ahead_problems(broker: Broker) -> list[Problem]:
     """Return a problem for each group in which events wait behind the backlog of other keys."""
     found = defaultdict[tuple[str, str], list[str]](list)
-    pacer = Pacer()
+    yielder = Yielder()
     for partition in broker.open_partitions():
         for group in partition.deliveries.exhausted_groups():
             found[partition.id.topic, group].append(str(partition.id.partition))
-        await pacer.step()
+        await yielder.step()
     return [
         ProblemKind.LOOK_AHEAD_FULL.problem(
             f"the look-ahead of group {group} of topic {topic} is full in partition"

@@ -9,7 +9,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.disk.loop_reads import ReadNeeded, try_read
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
 from chronosdb.wire.problems import ProblemKind
@@ -31,7 +31,7 @@ class PinnedLogs:
         totals = Counter[tuple[str, str | None]]()
         remedies: dict[tuple[str, str | None], str] = {}
         found = {}
-        pacer = Pacer()
+        yielder = Yielder()
         for partition in self._broker.open_partitions():
             try:
                 pins = try_read(_pins, partition)
@@ -44,7 +44,7 @@ class PinnedLogs:
                 totals[key] += nbytes
                 if group is not None and not remedies.get(key):
                     remedies[key] = _about_oldest(partition, group)
-            await pacer.step()
+            await yielder.step()
         self._last = found
         return [_problem(*key, nbytes, remedies.get(key)) for key, nbytes in totals.most_common()]
 

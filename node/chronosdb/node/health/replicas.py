@@ -8,7 +8,7 @@ import trio
 
 from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.replication.replica_manager import ReplicaManager
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.raft import ClusterView
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind
@@ -22,19 +22,19 @@ async def unserved_partitions(
     Each is given as (topic id, partition number).
     """
     found = []
-    pacer = Pacer()
+    yielder = Yielder()
     for topic in view.topics.values():
         for index, leader in enumerate(topic.leaders):
             if leader == node and partition_manager.leading(topic, index) is None:
                 found.append((topic.id, index))
-            await pacer.step()
+            await yielder.step()
     return found
 
 
 async def corrupt_replicas(replica_manager: ReplicaManager) -> list[Problem]:
     """Report the replicas that are out of service until they are repaired."""
     found = []
-    pacer = Pacer()
+    yielder = Yielder()
     for identity in replica_manager.held():
         status = replica_manager.status(identity)
         if status is not None and status.role == "damaged":
@@ -43,7 +43,7 @@ async def corrupt_replicas(replica_manager: ReplicaManager) -> list[Problem]:
                 " start the nodes with its other replicas, and check the disk"
             )
             found.append(ProblemKind.CORRUPT_LOG.problem(message, topic=identity.topic))
-        await pacer.step()
+        await yielder.step()
     return found
 
 

@@ -20,7 +20,7 @@ from chronosdb.node.partition.partition import retention_for
 from chronosdb.node.partition.trimming.prefix import Shortage
 from chronosdb.node.runtime.disk.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind
 from chronosdb.wire.units import format_bytes
@@ -87,13 +87,13 @@ class StorageCheck:
     async def _stalled_partitions(self) -> list[Problem]:
         """Report each topic's partition that has been busy with one write for longest, if too long."""
         worst: dict[str, tuple[float, int, str]] = {}
-        pacer = Pacer()
+        yielder = Yielder()
         for partition in self.partition_manager.open_partitions():
             phase, seconds = partition.commit_activity()
             if seconds >= _STALLED_S:
                 one = seconds, partition.id.partition, phase.value
                 worst[partition.id.topic] = max(one, worst.get(partition.id.topic, one))
-            await pacer.step()
+            await yielder.step()
         return [
             ProblemKind.PARTITION_STALLED.problem(
                 f"partition {index} of topic {topic} has committed nothing for {seconds:.0f} s: it is"
@@ -111,10 +111,10 @@ class StorageCheck:
         free = self.env.disk.free_bytes(self.directory)
         reserve = self.opener.defaults.log.disk_reserve_bytes
         sizes = Counter[str]()
-        pacer = Pacer()
+        yielder = Yielder()
         for topic, nbytes in self.log_sizes():
             sizes[topic] += nbytes
-            await pacer.step()
+            await yielder.step()
         if free <= max(
             full_threshold(reserve), reserve + self.opener.defaults.log.allocate_min_bytes
         ):

@@ -9,7 +9,7 @@ from typing import Final
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.replication.replica_manager import ReplicaManager, ReplicaStatus
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.raft import ClusterView, TopicInfo
 
 #: The approximate limit on per-partition lag series. Further partitions are summed.
@@ -52,13 +52,13 @@ class ReplicaCounts:
 async def count_replicas(replica_manager: ReplicaManager, view: ClusterView) -> ReplicaCounts:
     """Count this node's replicas, yielding to the event loop periodically."""
     counts = ReplicaCounts()
-    pacer = Pacer()
+    yielder = Yielder()
     for identity in replica_manager.held():
         status = replica_manager.status(identity)
         info = view.topics.get(identity.topic)
         if status is not None and info is not None and info.id == identity.topic_id:
             counts.add(status, info, identity.partition)
-        await pacer.step()
+        await yielder.step()
     return counts
 
 

@@ -12,7 +12,7 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.readings import Reading
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.wal import WalError
 
 #: The number of groups that get their own series: those with the greatest lag.
@@ -30,12 +30,12 @@ async def group_metrics(
 ) -> list[Metric]:
     """Report the groups of `topics` that `is_visible` accepts, in the partitions led here."""
     lags = {}
-    pacer = Pacer()
+    yielder = Yielder()
     for reading in topics:
         for group, lag in reading.lag.items():
             if is_visible(reading.topic, group):
                 lags[reading.topic, group] = lag
-            await pacer.step()
+            await yielder.step()
     shown = sorted(nlargest(GROUPS_MAX, lags, key=lags.__getitem__))
     ages: dict[_Key, float] = {key: 0 for key in shown if not lags[key]}
     behind: dict[str, list[str]] = {}
@@ -48,7 +48,7 @@ async def group_metrics(
                 key = (partition.id.topic, group)
                 age_s = (env.clock.now_ms() - due_ms) / 1000
                 ages[key] = max(ages.get(key, 0), age_s)
-            await pacer.step()
+            await yielder.step()
     return [
         Metric(
             "consumer_group_lag_events",

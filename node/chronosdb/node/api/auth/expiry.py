@@ -8,7 +8,7 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.health.report import TOKEN_EXPIRING, expires_soon
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.runtime.clocks.clock import Clock
-from chronosdb.node.runtime.scheduling.pacer import Pacer
+from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE
 from chronosdb.wire.times import format_time
@@ -28,12 +28,12 @@ async def token_notices(
         return []
     now_ms = clock.now_ms()
     found = []
-    pacer = Pacer()
+    yielder = Yielder()
     for user in accounts.directory.users.values():
         token = user.tokens[-1] if user.tokens else None
         if token and token.expires_ms and expires_soon(token.created_ms, token.expires_ms, now_ms):
             found.append((token.expires_ms, token.expires_ms - token.created_ms, user.name))
-        await pacer.step()
+        await yielder.step()
     return [
         Problem(
             TOKEN_EXPIRING,

@@ -13,7 +13,7 @@ import trio
 _BATCH: Final = 64
 
 
-class Pacer:
+class Yielder:
     """Makes a long loop yield to the event loop at regular intervals."""
 
     def __init__(self) -> None:
