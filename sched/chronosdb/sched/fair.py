@@ -424,7 +424,7 @@ class FairQueue(LookAheadQueue):
     def next_event_ms(self, now: Instant) -> int | None:
         """Return when a lease expires, a retry becomes due, or a limited key's rate frees it."""
         own_ms = super().next_event_ms(now)
-        wake_ms = None if self.limiter is None else self.limiter.pacer.next_wake_ms()
+        wake_ms = None if self.limiter is None else self.limiter.rates.next_wake_ms()
         if wake_ms is None:
             return own_ms
         wake_ms = now.to_wall(wake_ms)

@@ -20,8 +20,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from chronosdb.sched.key_rates import KeyRates
 from chronosdb.sched.look_ahead import within
-from chronosdb.sched.pacer import Pacer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -51,7 +51,7 @@ class KeyLimiter:
 
     def __init__(self, on_free: Callable[[bytes], None]) -> None:
         self.limits = KeyLimits()
-        self.pacer = Pacer()
+        self.rates = KeyRates()
         #: The keys that were found to be at a limit, as an ordered set.
         self.limited: dict[bytes, None] = {}
         #: The leased events that have not started. The value is False if the event was waived.
@@ -78,25 +78,25 @@ class KeyLimiter:
     def set_limits(self, limits: KeyLimits) -> None:
         """Change the limits, and free all limited keys so that they are checked again."""
         self.limits = limits
-        self.pacer.set_rate(limits.rate)
+        self.rates.set_rate(limits.rate)
         for key in list(self.limited):
             self._free(key)
 
     def allows(self, key: bytes, now_ms: int) -> bool:
         """Tell whether a key may be sent an event."""
-        return self._has_slot(key) and self.pacer.allows(
+        return self._has_slot(key) and self.rates.allows(
             key, now_ms, self._reservations.get(key, 0)
         )
 
     def limit(self, key: bytes, now_ms: int) -> None:
         """Mark a key as limited. If waiting is enough for its rate, set a timer to free it."""
         self.limited[key] = None
-        self.pacer.sleep(key, now_ms, self._reservations.get(key, 0))
+        self.rates.sleep(key, now_ms, self._reservations.get(key, 0))
 
     def end_sleeps(self, now_ms: int) -> None:
         """Free the keys that have waited long enough for their rate."""
         self._charge_unreported(now_ms)
-        for key in self.pacer.woken(now_ms):
+        for key in self.rates.woken(now_ms):
             self._free(key)
 
     def count(self, position: int, key: bytes) -> None:
@@ -117,7 +117,7 @@ class KeyLimiter:
     def permit(self, position: int, now_ms: int) -> bool:
         """Give a permit to an event that is being sent, unless its key is near its rate."""
         key = self._keys[position]
-        if not self.pacer.allows(key, now_ms - _NEAR_MS, self._reservations[key] - 1):
+        if not self.rates.allows(key, now_ms - _NEAR_MS, self._reservations[key] - 1):
             return False
         self.permits.add(position)
         return True
@@ -128,10 +128,10 @@ class KeyLimiter:
         if self.is_handed_over:
             return False
         if self.unstarted[position]:
-            return self.pacer.allows(key, now_ms)
+            return self.rates.allows(key, now_ms)
         # A start that is reserved under a permit may have happened already.
         reserved = self._reservations.get(key, 0) if self.permits or self._unreported else 0
-        return self._has_slot(key) and self.pacer.allows(key, now_ms, reserved)
+        return self._has_slot(key) and self.rates.allows(key, now_ms, reserved)
 
     def start(self, position: int, now_ms: int) -> None:
         """Charge an event's start to its key's rate. A waived event counts as a lease again."""
@@ -141,7 +141,7 @@ class KeyLimiter:
         if position in self.permits:
             self.permits.remove(position)
             now_ms = min(now_ms, self.permits_until_ms)
-        self.pacer.spend(key, now_ms)
+        self.rates.spend(key, now_ms)
         self._last_started[key] = position
         self._end_reservation(position, key)
 
@@ -151,7 +151,7 @@ class KeyLimiter:
             _add(self._reservations, key, -1)
         elif self._last_started.get(key) == position:
             del self._last_started[key]
-            self.pacer.refund(key)
+            self.rates.refund(key)
 
     def forget(self, position: int, key: bytes) -> None:
         """Make an event's start final, so that `refund` no longer undoes it."""
@@ -174,15 +174,15 @@ class KeyLimiter:
                 self.unstarted[position] = False
 
     def hand_over(self, now_ms: int, limit: int) -> list[tuple[bytes, int]]:
-        """Allow no more starts, and return `Pacer.last_starts`, with those that permits allow."""
+        """Allow no more starts, and return `KeyRates.last_starts`, with those that permits allow."""
         self.is_handed_over = True
         self._charge_unreported(now_ms)
         keys = [self._keys[position] for position in sorted(self.permits)]
         for key in keys:
-            self.pacer.spend(key, self.permits_until_ms)
-        starts = self.pacer.last_starts(now_ms, limit)
+            self.rates.spend(key, self.permits_until_ms)
+        starts = self.rates.last_starts(now_ms, limit)
         for key in keys:  # This leader may yet go on.
-            self.pacer.refund(key)
+            self.rates.refund(key)
         return starts
 
     def end(self, start: int, stop: int) -> None:
@@ -202,7 +202,7 @@ class KeyLimiter:
         """Presume that the events whose leases have ended with a permit had started."""
         while self._unreported:
             _, key = self._unreported.popitem()
-            self.pacer.spend(key, min(now_ms, self.permits_until_ms))
+            self.rates.spend(key, min(now_ms, self.permits_until_ms))
             _add(self._reservations, key, -1)
             self._free(key)
 

@@ -212,7 +212,7 @@ class Group:
         if self.limiter is not None and limits.rate and not before.rate and handover:
             now = self.host.clock.instant()
             starts = [(key, now.to_monotonic(start_ms)) for key, start_ms in handover.last_starts]
-            self.limiter.pacer.restore(starts, now.monotonic_ms + PERMIT_MS)
+            self.limiter.rates.restore(starts, now.monotonic_ms + PERMIT_MS)
 
     def close(self, *, moves: bool = False) -> None:
         """Detach the group from its pool, regulator and timers. With `moves`, a leader follows."""

@@ -21,7 +21,7 @@ _WAKE_STEP: Final = 1024
 _EPSILON_MS: Final = 1e-4
 
 
-class Pacer:
+class KeyRates:
     """Enforces a rate per key, by keeping each key's starts one interval apart.
 
     A key can save up unused rate for `BURST_MS`, so that a late timer does not lower its rate. Only
