@@ -16,8 +16,8 @@ from chronosdb.sched import (
     RunSet,
     fair,
     key_lines,
+    key_rates,
     look_ahead,
-    pacer,
 )
 from tests.sched.clocks import instant, monotonic
 from tests.sched.keyed_events import positions, read
@@ -241,7 +241,7 @@ def test_a_step_of_the_wall_clock_does_not_change_a_wait(wall_ms):
 
 
 def test_the_rate_of_the_key_served_longest_ago_is_forgotten_first(monkeypatch):
-    monkeypatch.setattr(pacer, "PACED_MAX", 2)
+    monkeypatch.setattr(key_rates, "PACED_MAX", 2)
     queue = limited_queue(rate=1)
     keys = [b"a", b"b", b"c"]
     take(queue, keys)
