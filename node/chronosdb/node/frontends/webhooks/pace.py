@@ -25,8 +25,8 @@ _DELAY_MAX_S: Final = 86_400.0
 _HOLD_MAX_S: Final = 3_600.0
 
 
-class Pace:
-    """The state of one endpoint. Times are monotonic seconds."""
+class CallControl:
+    """Decides how many calls one endpoint gets, and when. Times are monotonic seconds."""
 
     def __init__(self, limit: int) -> None:
         self.blame = Blame()

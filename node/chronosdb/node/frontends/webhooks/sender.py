@@ -67,7 +67,7 @@ _STOPPED: Final = Settlement("nack", 0, counts=False, release="interrupted")
 
 
 class _Call(NamedTuple):
-    pace: pace.Pace
+    control: pace.CallControl
     endpoint: Endpoint
     event: Delivery
     #: What was known when it began.
@@ -96,7 +96,7 @@ class WebhookSender:
         self._may_check = dialer.may_check
         self._has_reported_checks = False
         self._env = env
-        self._pace = pace.Pace(target.concurrency)
+        self._control = pace.CallControl(target.concurrency)
         self._memory = memory
         self._bytes = 0
         self._last_success_ms: int | None = None
@@ -121,9 +121,9 @@ class WebhookSender:
         before, self.target = self.target, target
         is_resumed = before.paused and not target.paused
         if is_resumed or (before.origin, before.path) != (target.origin, target.path):
-            self._pace = pace.Pace(target.concurrency)
+            self._control = pace.CallControl(target.concurrency)
             self._failed_in_a_row = 0
-        self._pace.set_limit(target.concurrency)
+        self._control.set_limit(target.concurrency)
         self._changed.set()
 
     def stop(self, grace_s: float) -> None:
@@ -149,12 +149,12 @@ class WebhookSender:
 
     def _state(self) -> str:
         if not self._has_drained:
-            if self._pace.blame.is_down:
+            if self._control.blame.is_down:
                 return "down"
             quiet_ms = self._env.clock.now_ms() - (self._last_failure_ms or 0)
             if self._failed_in_a_row >= _FAILING_AFTER and quiet_ms < _FAILING_MS:
                 return "failing"
-        return "slowed" if self._pace.is_slowed(trio.current_time()) else "active"
+        return "slowed" if self._control.is_slowed(trio.current_time()) else "active"
 
     async def run(self) -> None:
         """Deliver events until stopped."""
@@ -193,14 +193,14 @@ class WebhookSender:
         while not self._stopping:
             await self._connections.close_idle()
             if not self._room():
-                pause_s = self._pace.resume_at_s - trio.current_time()
+                pause_s = self._control.resume_at_s - trio.current_time()
                 with trio.move_on_after(min(pause_s if pause_s > 0 else math.inf, _WAIT_MS / 1000)):
                     await self._changed.wait()
                 for _ in range(_GATHER_PASSES if self.in_flight else 0):
                     await trio.lowlevel.checkpoint()
                 continue
             try:
-                if self._pace.blame.needs_fresh_probe:
+                if self._control.blame.needs_fresh_probe:
                     events = await self._pull_probe(request)
                 else:
                     events = await self._lease(request)
@@ -235,14 +235,14 @@ class WebhookSender:
             while found := await self._lease(replace(request, wait_ms=0) if chosen else request):
                 retries += [(event.partition, event.lease) for event in chosen]
                 chosen = found
-                is_over = len(retries) >= _PASSED_OVER_MAX or not self._pace.blame.is_down
+                is_over = len(retries) >= _PASSED_OVER_MAX or not self._control.blame.is_down
                 if is_over or found[0].lease.attempt == 1:
                     break
         except BaseException:
             retries += [(event.partition, event.lease) for event in chosen]
             raise
         finally:
-            delay_s = self._pace.blame.outage_delay_s(trio.current_time())
+            delay_s = self._control.blame.outage_delay_s(trio.current_time())
             for partition, lease in retries:
                 self._leases.settle(partition, lease, _put_off(delay_s, _PROBES_ONLY))
         return chosen
@@ -253,7 +253,7 @@ class WebhookSender:
             return 0
         if not self._memory.ask_for_room(self._bytes, self._changed.set):
             return 0
-        return max(self._pace.allowed(trio.current_time()) - self.in_flight, 0)
+        return max(self._control.allowed(trio.current_time()) - self.in_flight, 0)
 
     async def _deliver(self, event: Delivery, scope: trio.CancelScope) -> None:
         settlement = _INTERRUPTED
@@ -273,12 +273,12 @@ class WebhookSender:
 
     async def _call(self, event: Delivery) -> Settlement:
         # The result is about this endpoint, even if the URL has changed by then.
-        blame = self._pace.blame
+        blame = self._control.blame
         now_s = trio.current_time()
         if wait_s := blame.skip_s(event.source, now_s):
             return _put_off(wait_s, _KEY_WAITS)
         target = self.target
-        its_pace = self._pace
+        its_pace = self._control
         endpoint = Endpoint(self._connections, target, may_check=self._may_check)
         is_retry = event.lease.attempt > 1
         timeout_s = target.timeout_ms / 1000
@@ -358,21 +358,21 @@ class WebhookSender:
         return _failed_attempt(reason, wait_s)
 
     def _answered(self, call: _Call, outcome: str) -> None:
-        if call.pace.blame.is_down:
+        if call.control.blame.is_down:
             logger.info("the endpoint of webhook %s is available again", self._name)
-        call.pace.blame.answered(call.event.source)
-        call.pace.speed_up()
+        call.control.blame.answered(call.event.source)
+        call.control.speed_up()
         self.calls[outcome] += 1
 
     def _not_sent(self, call: _Call, reason: str, wait_s: float) -> None:
-        was_down = call.pace.blame.is_down
+        was_down = call.control.blame.is_down
         now_s = trio.current_time()
-        call.pace.blame.not_sent(now_s)
-        call.pace.slow_down(call.slowdowns, now_s, wait_s, is_repeat=False)
+        call.control.blame.not_sent(now_s)
+        call.control.slow_down(call.slowdowns, now_s, wait_s, is_repeat=False)
         self._note_unavailable(call, reason, was_down=was_down)
 
     def _unavailable(self, call: _Call, reason: str, result: Result, wait_s: float) -> Settlement:
-        blame = call.pace.blame
+        blame = call.control.blame
         event = call.event
         now_s = trio.current_time()
         was_down = blame.is_down
@@ -386,13 +386,13 @@ class WebhookSender:
             asks_for_pause,
             call.was_up and not call.was_in_outage,
             call.finding,
-            is_timeout(result) and call.pace.line.is_blocked(call.place),
+            is_timeout(result) and call.control.line.is_blocked(call.place),
             call.started_s,
             self.target.timeout_ms / 1000,
         )
         verdict = blame.failed(failure, now_s)
         if verdict.is_general:
-            call.pace.slow_down(call.slowdowns, now_s, wait_s, is_repeat=attempt > 1)
+            call.control.slow_down(call.slowdowns, now_s, wait_s, is_repeat=attempt > 1)
         self._note_unavailable(call, reason, was_down=was_down)
         if verdict.counts:
             return _failed_attempt(self._last_error, wait_s)
@@ -400,7 +400,7 @@ class WebhookSender:
         return Settlement("nack", math.ceil(delay_s * 1000), self._last_error, counts=False)
 
     def _note_unavailable(self, call: _Call, reason: str, *, was_down: bool) -> None:
-        if call.pace.blame.is_down and not was_down:
+        if call.control.blame.is_down and not was_down:
             logger.warning("the endpoint of webhook %s is down: %s", self._name, reason)
         self.calls["unavailable"] += 1
         self._note_failure(reason)
@@ -408,7 +408,7 @@ class WebhookSender:
     async def _gone(self, call: _Call, reason: str) -> Settlement:
         """Pause the group, and keep the event for when it is resumed. Its next 410 is a rejection."""
         self._not_sent(call, reason, _GONE_RETRY_S)
-        if call.pace is self._pace and not self.target.paused and not self._is_pausing:
+        if call.control is self._control and not self.target.paused and not self._is_pausing:
             self._is_pausing = True
             try:
                 await self._session.pause_group(self.target.topic, self.target.group, GONE_REASON)
