@@ -28,7 +28,7 @@ from chronosdb.node.frontends.http.exchange import (
     linger,
     lists,
 )
-from chronosdb.node.frontends.http.pacing import Decision, Demand, Pacing, whole_publish
+from chronosdb.node.frontends.http.pacing import Decision, Demand, HttpAdmission, whole_publish
 from chronosdb.node.frontends.http.parsing import (
     HeadReader,
     RequestHead,
@@ -54,7 +54,7 @@ class Port:
     idle: Timeouts
     now_ms: Callable[[], int]
     #: None if the port serves only probes.
-    pacing: Pacing | None
+    pacing: HttpAdmission | None
     #: Set when each connection is to end with its next response, when `idle` has been shortened for
     #: the stop, and when the listener has closed.
     draining: trio.Event = field(default_factory=trio.Event)
@@ -74,7 +74,7 @@ class Connection:
         self.scope = ReusableScope()
         #: Whether the next request has drawn on the node's allowance.
         self.is_admitted = False
-        self._queued: tuple[Pacing, Demand, Waiter] | None = None
+        self._queued: tuple[HttpAdmission, Demand, Waiter] | None = None
         #: Whether the client may still send the body of a request that ends the connection.
         self._expects_input = False
         #: Whether the connection only drops input that follows its response.
@@ -179,7 +179,7 @@ class Connection:
             self._queued = pacing, publish, waiter
         return not self.is_admitted
 
-    async def _wait_for_turn(self, pacing: Pacing, publish: Demand, waiter: Waiter) -> None:
+    async def _wait_for_turn(self, pacing: HttpAdmission, publish: Demand, waiter: Waiter) -> None:
         """Return once the queued publish is admitted. It is dropped only if its client has left."""
         self._queued = None
         self.is_admitted = await waiter.wait()

@@ -10,7 +10,7 @@ from typing import Final
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.exchange import App, Exchange
-from chronosdb.node.frontends.http.pacing import Pacing
+from chronosdb.node.frontends.http.pacing import HttpAdmission
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.scheduling.admission import Admission
 from chronosdb.node.runtime.scheduling.forwarding_hold import ForwardingHold
@@ -61,7 +61,7 @@ class Guard:
         hold: ForwardingHold | None = None,
     ) -> None:
         """A process that forwards nothing to other nodes needs no `hold`."""
-        self.pacing = Pacing(admission, hold or ForwardingHold(admission), counts, _HEADERS)
+        self.pacing = HttpAdmission(admission, hold or ForwardingHold(admission), counts, _HEADERS)
         self._counts = counts
         self._is_certified = is_certified
         self._app = app

@@ -2,7 +2,7 @@
 
 Under overload, most requests are held or refused, so that must cost far less than serving one. A
 small publish that has arrived whole is therefore decided on as it is read or accepted, before any
-task works on it. Other requests come to `Pacing.decide` through `Pacing.wait`.
+task works on it. Other requests come to `HttpAdmission.decide` through `HttpAdmission.wait`.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Demand(NamedTuple):
 
 
 @final
-class Pacing:
+class HttpAdmission:
     """Decides for one process's HTTP port whether a request is served, waits or is refused."""
 
     def __init__(

@@ -11,7 +11,7 @@ import trio
 
 from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import App, Remote
-from chronosdb.node.frontends.http.pacing import Decision, FirstPublish, Pacing
+from chronosdb.node.frontends.http.pacing import Decision, FirstPublish, HttpAdmission
 from chronosdb.node.frontends.http.parsing import Unparsable
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
@@ -64,7 +64,7 @@ class Server:
         clock: Clock,
         *,
         hand_over: HandOver | None = None,
-        pacing: Pacing | None = None,
+        pacing: HttpAdmission | None = None,
     ) -> None:
         idle = Timeouts(idle_timeout_ms / 1000)
         self._port = Port(app, output, idle, clock.system_ms, pacing)
