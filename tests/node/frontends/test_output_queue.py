@@ -24,7 +24,7 @@ def overheard(stream: MemoryStream) -> list[bytes]:
 async def test_a_flushed_frame_is_written_without_the_pump() -> None:
     stream, client = stream_pair()
     queue = OutputQueue(stream, Budget(), ignore, ignore)
-    queue.hold(b"one")
+    queue.buffer(b"one")
     queue.flush()
     assert await client.receive_some() == b"one"
 
@@ -33,8 +33,8 @@ async def test_a_flushed_frame_takes_queued_ones_with_it() -> None:
     stream, _ = stream_pair()
     writes = overheard(stream)
     queue = OutputQueue(stream, Budget(), ignore, ignore)
-    queue.hold(b"one")
-    queue.hold(b"two")
+    queue.buffer(b"one")
+    queue.buffer(b"two")
     queue.flush()
     assert writes == [b"onetwo"]
 
@@ -47,9 +47,9 @@ async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(queue.pump, lambda: None)
         await wait_all_tasks_blocked()
-        queue.hold(b"one")
-        queue.hold(b"two")
-        queue.hold(b"three")
+        queue.buffer(b"one")
+        queue.buffer(b"two")
+        queue.buffer(b"three")
         queue.flush()
         queue.close()
     assert writes == [b"onetwothree"]
@@ -61,9 +61,9 @@ async def test_the_rest_of_a_partial_write_follows_in_order() -> None:
     frame = bytes(range(256)) * (BUFFER_BYTES // 128)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(queue.pump, lambda: None)
-        queue.hold(frame)
+        queue.buffer(frame)
         queue.flush()
-        queue.hold(b"end")
+        queue.buffer(b"end")
         queue.flush()
         received = b""
         while not received.endswith(b"end"):

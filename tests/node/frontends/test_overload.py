@@ -33,14 +33,14 @@ class Gauge:
 def gauge(monkeypatch: pytest.MonkeyPatch) -> Gauge:
     found = Gauge()
 
-    hold = OutputQueue.hold
+    buffer = OutputQueue.buffer
 
     def measured(self: OutputQueue, frame: bytes):
-        result = hold(self, frame)
+        result = buffer(self, frame)
         found.most = max(found.most, self._nbytes)
         return result
 
-    monkeypatch.setattr(OutputQueue, "hold", measured)
+    monkeypatch.setattr(OutputQueue, "buffer", measured)
     return found
 
 

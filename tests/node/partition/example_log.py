@@ -76,7 +76,7 @@ def example_records() -> list[Draft]:
         producer_records.producers(
             {b"p": Producer(Identity(7, 0), None, 99, Status.OPEN, 1)}, second, 1
         ),
-        producer_records.hold(b"p", [offset], second, 1),
+        producer_records.hold_record(b"p", [offset], second, 1),
         clock_record((Correction(9, 5),), second, 1),
         records.roster(records.RosterChange("g", (1).to_bytes(8, "little")), second, 1),
         *hide(Hidden(2, PendingSet(), PendingSet()), 100, second, 1),

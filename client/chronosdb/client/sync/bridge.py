@@ -127,7 +127,7 @@ class _Block(Generic[T]):
     def __init__(
         self, portal: Portal, manager: AbstractAsyncContextManager[T], on_close: Exception | None
     ) -> None:
-        self.call = Call(self._hold)
+        self.call = Call(self._stay_in_block)
         self._portal = portal
         self._manager = manager
         self._value: T
@@ -159,7 +159,7 @@ class _Block(Generic[T]):
         while not self.call.result.done:
             await self._changed.wait()
 
-    async def _hold(self) -> bool:
+    async def _stay_in_block(self) -> bool:
         """Enter the block, wait to be told to exit, and return whether the error was suppressed."""
         try:
             async with AsyncExitStack() as stack:

@@ -210,7 +210,7 @@ class Leases:
         self._fetched: deque[Lease] = deque()
         self._unsent_acks: deque[Lease] = deque()
         self._acked: OrderedDict[Identity, Lease | Ending | None] = OrderedDict()
-        #: Keeps `_hold` from handling a redelivery while another thread records the outcome of
+        #: Keeps `_begin_lease` from handling a redelivery while another thread records the outcome of
         #: `start`.
         self._lock = new_lock()
 
@@ -275,7 +275,7 @@ class Leases:
             self._feeds = [*(one for one in self._feeds if one is not feed), feed]
             events = feed.poll(min(room, _FETCH_MAX))
             for event in events:
-                if (lease := self._hold(feed, event)) is not None:
+                if (lease := self._begin_lease(feed, event)) is not None:
                     self._fetched.append(lease)
                     if feed.control is not None and feed.control.blocks:
                         lease.allow_move()
@@ -290,7 +290,7 @@ class Leases:
         self._draining.append(feed)
         try:
             event = feed.events.receive(timeout_s)
-            return None if event is None else self._hold(feed, event)
+            return None if event is None else self._begin_lease(feed, event)
         finally:
             feed.events.close()
             self.flush()
@@ -403,7 +403,7 @@ class Leases:
             if feed.allowance.review(held[feed], self._prefetch, max(1, bands[feed.rank[0]])):
                 feed.events.set_credits(feed.allowance.credits)
 
-    def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:
+    def _begin_lease(self, feed: Feed, event: SyncDelivery) -> Lease | None:
         """Start holding a delivered event, and return its lease.
 
         Return None for a redelivery. If the event was acked already, it is acked again in the same

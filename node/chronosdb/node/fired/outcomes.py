@@ -231,7 +231,7 @@ class OutcomeReader:
         ):
             return GroupOutcome(group, "expired")  # It is settled once a member asks for events.
         if outcome.state != "running" and outcome.worker is None:
-            hold = leader.deliveries.hold(group, position)
+            hold = leader.deliveries.held_by(group, position)
             if hold is not None and hold is not Hold.PAUSE:  # The metadata tells of a pause.
                 outcome = replace(outcome, held_by=hold.value)
         if isinstance(queue, FairQueue) and outcome.state != "running":

@@ -125,7 +125,7 @@ class Participant:
         if split.phase is SplitPhase.COPYING:
             self._resume(job)
         else:
-            self._hold(job)
+            self._pause_deliveries(job)
 
     def _new_copier(self, topic: TopicInfo, split: Split, index: int) -> Copier:
         def source() -> Source | None:
@@ -158,7 +158,7 @@ class Participant:
         self._paid_until_s = max(now_s, self._paid_until_s) + nbytes / self._bytes_per_s
         return self._paid_until_s - now_s
 
-    def _hold(self, job: _Job) -> None:
+    def _pause_deliveries(self, job: _Job) -> None:
         """Hold the deliveries of the partitions that this node leads now."""
         assert self._nursery is not None
         for index in range(job.topic.partitions):
@@ -255,7 +255,7 @@ class Participant:
         return [one.id.partition for one in current]
 
     def _leader_reports(self, job: _Job, *, seal: bool) -> list[LeaderReport]:
-        self._hold(job)
+        self._pause_deliveries(job)
         reports = []
         for partition, standstill in job.standstills.items():
             index = partition.id.partition

@@ -126,7 +126,7 @@ class _ObjectScanner:
                     yield self._end_object(text[start:at])
                     start = at
         self._skip = max(0, at - len(text))
-        self._hold(text[start:])
+        self._keep_rest(text[start:])
 
     def finish(self) -> None:
         """Raise UnreadableInput if the input ended inside an object or array."""
@@ -158,7 +158,7 @@ class _ObjectScanner:
         self._pattern = _BETWEEN
         return record
 
-    def _hold(self, rest: str) -> None:
+    def _keep_rest(self, rest: str) -> None:
         if not self._depth:
             self._line += rest.count("\n")
             return

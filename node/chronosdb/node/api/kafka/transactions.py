@@ -82,7 +82,7 @@ class KafkaTransactions:
         #: The partitions that this node leads and that may have open transactions.
         self._watched: dict[Partition, None] = {}
         self._wake = Signal()
-        broker.router.serve(k.HoldItems, _hold)
+        broker.router.serve(k.HoldItems, _add_items)
         broker.router.serve(k.FindUnstable, self._find_unstable)
         broker.router.serve(k.RelayItems, self._receive, RELAY)
 
@@ -291,7 +291,7 @@ def _item(target: m.LogName, effects: Effects, rows: Collection[int]) -> k.Item:
     return k.Item(target, some.verbs, bytes(some.batch.blob), None)
 
 
-async def _hold(leader: Partition, request: k.HoldItems) -> m.Done:
+async def _add_items(leader: Partition, request: k.HoldItems) -> m.Done:
     limit = leader.transaction_bytes
     entries: list[KafkaEntry] = []
     for entry in map(entry_of, request.items):
@@ -310,7 +310,13 @@ async def _hold(leader: Partition, request: k.HoldItems) -> m.Done:
         batch = sequenced, numbering.records
     await _write(
         leader,
-        partial(producers.hold, key=request.key, identity=identity, entries=entries, batch=batch),
+        partial(
+            producers.add_to_transaction,
+            key=request.key,
+            identity=identity,
+            entries=entries,
+            batch=batch,
+        ),
         nbytes,
     )
     return m.Done(NO_REQUEST)

@@ -130,7 +130,7 @@ class Connection:
     def send(self, frame: bytes) -> None:
         """Write the next response, unless it is empty."""
         if frame:
-            self._outgoing.hold(frame)
+            self._outgoing.buffer(frame)
             self._outgoing.flush()
         self._progress.set()
 

@@ -103,10 +103,10 @@ class _Production:
                     turn_bytes = 0
                     yield trio.lowlevel.checkpoint
         if self._holds:
-            yield self._hold
+            yield self._send_to_coordinator
         return self._finish
 
-    async def _hold(self) -> None:
+    async def _send_to_coordinator(self) -> None:
         """Send the transactional batches to their coordinator. The next request must not overtake."""
 
         async def send(hold: tuple[FollowUp, _Batch]) -> None:

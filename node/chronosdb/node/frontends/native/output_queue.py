@@ -82,7 +82,7 @@ class OutputQueue:
         """Whether the queue has all that it may have while the budget is tight."""
         return self._nbytes >= _TIGHT_BYTES
 
-    def hold(self, frame: bytes) -> bool:
+    def buffer(self, frame: bytes) -> bool:
         """Queue a frame without waking the writer task; return True if `flush` must follow."""
         self._frames.append(frame)
         self._nbytes += len(frame)

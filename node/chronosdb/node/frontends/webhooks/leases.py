@@ -57,7 +57,7 @@ class Leases:
         self._queues = defaultdict[tuple[int, Settlement], list[Lease]](list)
         nursery.start_soon(self._keep_alive)
 
-    def hold(self, partition: int, lease: Lease, lease_ms: int) -> None:
+    def keep_extending(self, partition: int, lease: Lease, lease_ms: int) -> None:
         """Extend a lease until it is settled, so that a call may outlast the ack timeout."""
         self._held.setdefault((partition, lease))
         self._lease_ms = lease_ms

@@ -223,7 +223,7 @@ class WebhookSender:
             for event in deliveries(frame):
                 if self._leases.is_acking(event.partition, event.lease):
                     continue  # That ack ends this lease too.
-                self._leases.hold(event.partition, event.lease, frame.lease_ms)
+                self._leases.keep_extending(event.partition, event.lease, frame.lease_ms)
                 events.append(event)
         return events
 

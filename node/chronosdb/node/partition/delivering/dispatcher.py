@@ -437,7 +437,7 @@ class Dispatcher:
             return False
         return group.queue.has_work(self._committer.end_position, self._env.clock.instant())
 
-    def hold(self, name: str, position: int) -> Hold | None:
+    def held_by(self, name: str, position: int) -> Hold | None:
         """Return what keeps a group from being sent an event, if it is open."""
         if (group := self._groups.get(name)) is None:
             return None

@@ -38,7 +38,7 @@ class Spans(NamedTuple):
     #: Ascending.
     lasts: list[int]
 
-    def hold(self, offset: int) -> bool:
+    def contains(self, offset: int) -> bool:
         """Tell whether this CARRY record holds the event at `offset`."""
         i = bisect_left(self.lasts, offset)
         return i < len(self.lasts) and self.starts[i] <= offset
@@ -90,7 +90,7 @@ class CarryIndex(View):
         """Yield the LSNs of all CARRY records that hold `offset`."""
         start_lsn = self._log.start_lsn
         for spans in (*reversed(self._fresh), *reversed(self._writing)):
-            if spans.lsn >= start_lsn and spans.hold(offset):
+            if spans.lsn >= start_lsn and spans.contains(offset):
                 yield spans.lsn
         # No run has more than EVENTS_MAX events.
         rows = self._store.scan(_KEY.pack(offset, 0), _KEY.pack(offset + EVENTS_MAX, 0))

@@ -56,7 +56,7 @@ def producers(changed: Mapping[bytes, Producer | None], ts_ms: int, epoch: int) 
     return Draft(Kind.PRODUCERS, ts_ms, (_encode(changed),), epoch=epoch)
 
 
-def hold(key: bytes, entries: Sequence[KafkaEntry], ts_ms: int, epoch: int) -> Draft:
+def hold_record(key: bytes, entries: Sequence[KafkaEntry], ts_ms: int, epoch: int) -> Draft:
     """Build a HOLD record, which adds entries to a producer's open transaction."""
     return Draft(Kind.HOLD, ts_ms, (_encode((key, entries)),), epoch=epoch)
 

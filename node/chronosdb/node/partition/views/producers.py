@@ -88,7 +88,7 @@ class Producers(View):
         """Apply a HOLD or PRODUCERS record. `start_lsn` is the end of the previous whole record."""
         self._is_used = self._outbox.is_used = True
         if record.kind == Kind.HOLD:
-            self._hold(record, start_lsn)
+            self._apply_hold_record(record, start_lsn)
             return
         for key, producer in producer_records.read_producers(record).items():
             self._set(key, producer)
@@ -118,7 +118,7 @@ class Producers(View):
             if start_lsn >= self._log.start_lsn:
                 for part in records.flatten(self._log.scan(start_lsn, stop_lsn)):
                     if part.kind == Kind.HOLD:
-                        self._hold(part, start_lsn)
+                        self._apply_hold_record(part, start_lsn)
 
     def _set(self, key: bytes, producer: Producer | None) -> None:
         if producer == self.states.get(key):  # Retention has restated it.
@@ -130,7 +130,7 @@ class Producers(View):
             if producer.status is Status.OPEN:
                 self.open[key] = producer
 
-    def _hold(self, record: Record, start_lsn: int) -> None:
+    def _apply_hold_record(self, record: Record, start_lsn: int) -> None:
         """Add the entries of a HOLD record to their open transaction."""
         key, entries = producer_records.read_hold(record)
         held = self.held.setdefault(key, OpenTransaction())

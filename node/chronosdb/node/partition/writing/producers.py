@@ -75,7 +75,7 @@ def begin(staging: Staging, key: bytes, identity: Identity) -> Draft | None:
     return _stage(staging, {key: replace(producer, status=Status.OPEN, since_ms=staging.now_ms)})
 
 
-def hold(
+def add_to_transaction(
     staging: Staging,
     key: bytes,
     identity: Identity,
@@ -100,7 +100,7 @@ def hold(
         return None
     _check_capacity(staging, key, entries)
     staging.has_effects = True
-    draft = producer_records.hold(key, entries, staging.now_ms, staging.epoch)
+    draft = producer_records.hold_record(key, entries, staging.now_ms, staging.epoch)
     if numbered is None:
         return draft
     return records.atomic([draft, *numbered.store_results(last_abort)])
