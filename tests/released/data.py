@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from chronosdb.client import AuthError, ChronosError, Client, Conflict, Event, Guard, connect
-from tests.released import integrations, kafka_wire
+from tests.released import integrations, jobs, kafka_wire
 from tests.released.compare import Certain, Facts, broken, confirmed
 from tests.released.nodes import (
     FAR_MS,
@@ -292,6 +292,8 @@ async def _stored_endings(db: Client, given: Facts) -> Facts:
         for name in REPORTED:
             found[f"get {topic} {name} in all groups"] = await db.story(topic, name)
         found[f"{topic} of a task"] = await listed(db.pending(topic, task="shop.sum"))
+    for era in ERAS if given.get("level", 0) >= 9 else ():
+        found |= await jobs.stored(db, era)
     return found
 
 
@@ -450,6 +452,8 @@ def _later_works(db: Client, site: Site, given: Facts) -> list[Any]:
     if given["level"] >= 6:
         works += [_lent(db, site, *one) for one in given["lent"].items()]
         works += [_packed(db, site), *(_forwarded(db, site, era) for era in ERAS)]
+    if given["level"] >= 9:
+        works += [jobs.used(db, era) for era in ERAS]
     return works
 
 

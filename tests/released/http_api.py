@@ -97,6 +97,7 @@ def answered(site: Site) -> Facts:
     _workers(call, site)
     _splits_and_stops(call)
     _names(call)
+    _results(call)
     return found
 
 
@@ -256,3 +257,21 @@ def _names(call: Call) -> None:
     call(f"GET {named}/tasks")
     call(f"GET {named}/count?task=shop.sum")
     call(f"POST {named}/cancel (by name)", {"task": "shop.sum"})
+
+
+def _results(call: Call) -> None:
+    jobs = "/topics/jobs"
+    call(f"PUT {jobs}", {})
+    ends = {"a": {"status": "succeeded", "result": 31}, "b": {"status": "failed", "reason": "busy"}}
+    for name, end in ends.items():
+        sent = call(f"POST {jobs}/events (to end as {end['status']})", {"message_id": name, **TEXT})
+        pulled = call(f"POST {jobs}/groups/g/pull", {"wait": 5}, lambda one: one["events"])
+        held = {"receipts": [event["receipt"] for event in pulled.get("events", ())]}
+        call(f"POST {jobs}/groups/g/progress", {**held, "progress": 5})
+        call(f"GET {jobs}/story?message_id={name}&group=g")
+        call(f"POST {jobs}/groups/g/report ({end['status']})", {**held, **end})
+        call(f"GET {jobs}/story?message_id={name}&wait=30s", None, lambda one: one["has_ended"])
+    call(f"GET {jobs}/groups/g/events?status=failed,lost")
+    call(f"GET {jobs}/replay?by=fired&outcomes=true&status=failed")
+    place = {name: sent.get(name) for name in ("message_id", "partition", "offset")}
+    call(f"POST {jobs}/rerun", place)

@@ -25,7 +25,7 @@ from chronosdb.client import CancelPeriod, Client, Delivery, Event, Guard, Worke
 from chronosdb.contrib import outbox
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
-from tests.released import data, integrations, kafka_wire, surface, typescript
+from tests.released import data, integrations, jobs, kafka_wire, surface, typescript
 from tests.released.compare import Facts, write
 from tests.released.data import (
     ERAS,
@@ -66,7 +66,7 @@ HERE = Path(__file__).resolve().parent
 LAYOUTS = ("single", "cluster")
 RESTORED = ("single",)
 #: The feature level of the installed version.
-LEVEL = 8
+LEVEL = 9
 #: The longest that a node accepts: a dedup window, and a retry's delay or an overlap of secrets.
 WINDOW_MS = 3660 * 86_400_000
 YEAR_S = 366 * 86_400
@@ -123,6 +123,9 @@ with sync.connect(sys.argv[1], token=sys.argv[2]) as db:
         with next(events), next(events):
             time.sleep(3600)
 """
+#: What each job of the task `pay` is to pay.
+CENTS = dict(zip(jobs.PAYMENTS, (1, 0, 2, 3), strict=True))
+LARGE_RESULT = "a result of several pages " * 400
 #: An exception from code that has no place on any disk.
 FAILING = compile(
     "def send(letter):\n    return letter['straße']\n\n"
@@ -190,6 +193,7 @@ def record_answers(folder: Path, layout: str, given: Facts, stored: Facts) -> No
     as_meant_at_level_6(stored, used)
     as_meant_at_level_7(used)
     as_meant_at_level_8(stored)
+    as_meant_at_level_9(stored, used)
     splits_as_meant(given, stored, used)
     write(folder / f"{layout}.json", {"given": given, "stored": stored, "used": used})
 
@@ -457,6 +461,32 @@ def as_meant_at_level_8(stored: Facts) -> None:
         assert [one["message_id"] for one in stored[f"reports-{era} of a task"]] == ["later"]
 
 
+def as_meant_at_level_9(stored: Facts, used: Facts) -> None:
+    for era in ERAS:
+        statuses = {name: name for name in jobs.REPORTED} | jobs.OTHERS
+        ends = {name: stored[f"get results-{era} {name} in a group"] for name in statuses}
+        if era == "new":
+            del statuses["lost"]
+        assert {name: end[0] for name, end in ends.items() if end} == statuses, ends
+        assert ends["succeeded"][1] == ends["committed"][1] == jobs.RESULT
+        assert ends["large"][1] == LARGE_RESULT
+        assert ends["failed"][2] == ["it has failed"]
+        failures = sorted({"failed", "lost"} & statuses.keys())
+        assert stored[f"results-{era} failed in a group"] == failures
+        assert used[f"get waited {era}"] == jobs.RESULT
+        payments = [stored[f"get payment {era} {name} in a group"] for name in jobs.PAYMENTS]
+        assert [state for state, _, _ in payments] == list(jobs.PAYMENTS.values()), payments
+        receipts = [repr(jobs.Receipt(jobs.order(n), [name])) for name, n in CENTS.items()]
+        paid, refused, *waited = used[f"get payments {era}"]
+        assert payments[0][1] == paid == receipts[0]
+        assert refused == ["failed", payments[1][2]]
+        assert waited == receipts[2:]
+        assert stored[f"get thanks {era} in a group"] == "thank you for 1"
+        assert used[f"publish payment {era}"]
+        assert used[f"unpaid {era}"] == [repr(jobs.order(0)), ["refused"]]
+        assert used[f"schedule of a task {era}"] == ["0 3 * * *", "Europe/Berlin", True]
+
+
 def splits_as_meant(given: Facts, stored: Facts, used: Facts) -> None:
     owed = [
         "ann-2",
@@ -497,6 +527,7 @@ def files_as_meant(site: Site) -> None:
     parts = [part for record in records for part in (record, *record.get("parts", ()))]
     assert set(KINDS.split()) <= (kinds := {part["kind"] for part in parts}), kinds
     assert any(one.get("reason") == "stopped" for one in parts)
+    assert any(one.get("result_bytes") for one in parts)
     assert any(one["kind"] == "erase" and one["waiting"] for one in parts)
     # Nodes that stop together have no majority left to log their leases.
     assert site.layout == "cluster" or any(one.get("leased") for one in parts)
@@ -561,6 +592,8 @@ async def live(site: Site, era: str, given: Facts) -> None:
         await superseded(db, era)
         await stops(db, era)
         await reports(db, era)
+        await statuses(db, site, era)
+        await typed_tasks(db, era)
         await forwarded(db, site, era)
         await delayed(db, era)
         given["secrets"][era] = await webhooks(db, site, era)
@@ -1228,6 +1261,57 @@ async def reports(db: Client, era: str) -> None:
         return len(outcome.attempts) == 2
 
     await until(has_ended)
+
+
+async def statuses(db: Client, site: Site, era: str) -> None:
+    """Jobs with each status and with results. In the first life, one is lost and one is erased."""
+    topic = f"results-{era}"
+    await db.create_topic(topic, dedup_window_ms=WINDOW_MS)
+    async with (
+        connect(site.address(), **site.login()) as own,
+        own.consume(topic, group="clerk", mode="shared") as deliveries,
+    ):
+
+        async def start(name: str) -> Delivery:
+            await db.publish(topic, name, message_id=name, key=name)
+            return await anext(deliveries)
+
+        (await start("succeeded")).report("succeeded", result=jobs.RESULT)
+        for name in jobs.REPORTED[1:]:
+            (await start(name)).report(name, f"it has {name}")
+        (await start("large")).report("succeeded", result=LARGE_RESULT)
+        async with (await start("committed")).transaction() as tx:
+            tx.set_result(jobs.RESULT)
+        (await start("unknown")).ack_early(will_report=False)
+        if era == "old":
+            (await start("erased")).report("succeeded", result=ERASED + era)
+            await db.wait(topic, "erased", key="erased")
+            await db.erase(topic, key="erased")
+            await (await start("lost")).start(ack=True)
+    await db.wait(topic, "lost" if era == "old" else "unknown")
+    while era == "old" and not (await db.erasure_status(topic)).done:
+        await asyncio.sleep(0.1)
+
+
+async def typed_tasks(db: Client, era: str) -> None:
+    """Jobs that have succeeded, have failed, are due and are pending, and a task's schedule."""
+    shop = jobs.Shop(era)
+    for task in (shop.pay, shop.thank, shop.nightly):  # Their own retention is a week.
+        await db.create_topic(task.topic, dedup_window_ms=WINDOW_MS)
+
+    async def send(name: str, **options: int) -> object:
+        sender = shop.pay.using(message_id=name, key=name, **options)
+        return await sender.send(jobs.order(CENTS[name]), [name])
+
+    async with shop.jobs.running(db):
+        await db.schedules.pause(shop.nightly.topic)
+        for name in ("paid", "refused"):
+            await jobs.ending(await send(name))
+        await until(lambda: db.get(shop.thank.topic, "for-1"))
+        await shop.thank.job("for-1").result()
+    async with shop.jobs.running(db, worker=False):
+        await send("due")
+        await send("later", at=FAR_MS)
 
 
 async def packed(db: Client, site: Site) -> None:

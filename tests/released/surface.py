@@ -18,7 +18,7 @@ from importlib import import_module
 from importlib.metadata import distribution
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, get_args, is_typeddict
 
 import click
 import msgspec
@@ -41,18 +41,19 @@ from tests.released.nodes import (
     wait_for,
 )
 
-PACKAGES = ("client", "client.sync", "testing", "wire", "contrib.outbox")
+PACKAGES = ("client", "client.sync", "testing", "wire", "contrib.outbox", "tasks")
 #: Those that the manual names. The section of the same name needs the extra.
 EXTRAS = ("celery", "django", "kafka", "otel", "outbox", "reload", "sentry", "testing")
 #: Programs are handed these and never make one: their constructors are free to change.
 HANDED_OUT = re.compile(
     r"client\.(Client|BufferedPublisher|Sent|Subscription|Delivery.*|Replay.*|sync\.Sync.*"
-    r"|AuthAdmin|Transaction|Tail|Webhooks)"
+    r"|AuthAdmin|Transaction|Tail|Webhooks)|tasks\.(Job|Sender|Status|Task)"
 )
 #: Without an underscore, but only the library can call them.
 PLUMBING = re.compile(
     r"client\.Subscription\.connected|client\.CancelPeriod\.include"
     r"|client\.Sent\.settle|client\.BufferedPublisher\.finish|wire\.EventBatch\.(has_targeted|blanked)"
+    r"|tasks\.(Sender|Task)\.(declaration|signature|function|hook)"
 )
 PROTOCOLS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|len|getitem)__")
 #: Labels of metrics whose values are words that alerts name.
@@ -112,7 +113,9 @@ COMMANDS = {
         pending cancel films --all --running --yes; topic create r --exist-ok; topic list --sizes;
         group update q g --set history=true; publish q x --after 1d --meta task=sum;
         pending list q --task sum; pending count q --task sum; pending cancel q --task sum --yes;
-        dlq list letters --task sum --reason busy --since 2026-01-01T00:00Z""",
+        dlq list letters --task sum --reason busy --since 2026-01-01T00:00Z;
+        get exports a --wait 4m --group g; get exports b --wait 4m; get q none --wait 4m;
+        group events exports g --status failed --status lost""",
     "secure": """
         auth role put r read:calls; auth role list; auth user create u --grant publish:* --role r;
         auth user create c --certificate c.example; auth user update u --publish-rate 5;
@@ -315,6 +318,8 @@ def _fields(one: Any) -> list[str]:
 def _described(path: str, one: Any) -> Iterator[tuple[str, Facts]]:
     if not inspect.isclass(one):
         yield path, _signature(one) if inspect.isfunction(one) else {}
+    elif is_typeddict(one):
+        yield path, {HAS: list(one.__annotations__), REQUIRED: sorted(one.__required_keys__)}
     elif issubclass(one, Enum):
         yield path, {HAS: list(one.__members__)}
     else:
@@ -437,7 +442,14 @@ async def _traffic(site: Site) -> None:
 
 
 def _more_traffic(site: Site, db: sync.SyncClient) -> None:
-    """For the metrics of webhooks and Kafka, a running job, and failures with a traceback."""
+    """For the metrics of webhooks and Kafka, a running job, failures with a traceback, and a result."""
+    db.create_topic("exports")
+    with db.consume("exports", group="g", mode="shared") as events:
+        db.publish("exports", b"x", message_id="a", key=b"k")
+        next(events).report("succeeded", result=31)
+        db.publish("exports", b"x", message_id="b", key=b"k")
+        next(events).report("failed", error=KeyError("month"))
+        db.wait("exports", "b", key=b"k")
     db.create_topic("films")
     db.publish("films", b"x", message_id="a", key=b"k")
     pull = {"wait": 30, "worker": {"host": "shop-1", "pid": 7}}
