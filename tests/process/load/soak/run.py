@@ -1,4 +1,7 @@
-"""A long run without faults, in which no process may exit and nothing may keep growing."""
+"""A long run without faults, in which no process may exit and nothing may keep growing.
+
+Rolling restarts come at the end, because a restart would hide a node's growth.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ import trio
 from bench.host import free_ports
 from tests.process.cluster_nodes import FOUNDERS
 from tests.process.load.gauges import folder_bytes
+from tests.process.load.soak import tasks
 from tests.process.load.soak.growth import Samples, Trend, gauges_of
 from tests.process.load.soak.traffic import GRANTS, PAUSES_S, TOPICS, WITH_HISTORY, Traffic
 from tests.process.loopback_receiver import loopback_receiver
@@ -41,6 +45,8 @@ _SAMPLES: Final = 400
 _ROUND_S: Final = 180
 #: These finish their last round, because httpx leaks its socket if it is cancelled in a TLS handshake.
 _OVER_HTTP: Final = frozenset({"http", "http_kept", "dashboard", "refusals"})
+#: The rolling restarts go on for this share of the run's time, and for at least one round.
+_RESTARTS_SHARE: Final = 0.1
 #: A busy host causes failovers, which can fail a request.
 _FAILED_SHARE: Final = 0.05
 
@@ -82,20 +88,29 @@ async def run_soak(folder: Path, seconds: float, workers: int) -> Outcome:
         await admin.create_group("kept", "g")
         for topic in WITH_HISTORY:
             await admin.update_group(topic, "g", history=True)
+        await enter(tasks.jobs.running(admin, worker=False))
         programs = {
             name: await enter(program(folder, name, command, settings))
-            for name, command in (COMMANDS | {"producer": PRODUCER}).items()
+            for name, command in (COMMANDS | {"producer": PRODUCER, "tasks": tasks.WORKER}).items()
         }
         pids = {name: one.pid for name, one in (cluster.machines | programs).items()}
         for machine in cluster.machines.values() if workers > 1 else ():
             pids |= {f"{name}*": pid for name, pid in machine.pids().items() if pid != machine.pid}
-        traffic = Traffic(admin, settings, programs["producer"])
+        traffic = Traffic(admin, settings, programs["producer"], folder / tasks.HISTORY)
         stack.push_async_callback(traffic.aclose)
         async with trio.open_nursery() as nursery:
-            for name in PAUSES_S:
-                nursery.start_soon(_repeat, traffic, name, outcome)
-            await _watch(folder, seconds, pids, traffic, outcome)
+            async with trio.open_nursery() as over_http:
+                for name in PAUSES_S:
+                    owner = over_http if name in _OVER_HTTP else nursery
+                    owner.start_soon(_repeat, traffic, name, outcome)
+                await _watch(folder, seconds, pids, traffic, outcome)
+                over_http.cancel_scope.cancel()  # These address one node, which is about to stop.
+            if not outcome.problems:
+                await _restart_in_turn(cluster, _RESTARTS_SHARE * seconds, outcome)
             nursery.cancel_scope.cancel()
+        exited = [name for name, one in programs.items() if one.returncode is not None]
+        outcome.problems += [f"{name} has exited; see its log" for name in exited]
+        outcome.problems += await tasks.judge(folder / tasks.HISTORY)
         outcome.problems += _idle_parts(folder, outcome, len(receiver.calls))
     return outcome
 
@@ -127,7 +142,7 @@ async def _found(cluster: MachineCluster, folder: Path, origin: str) -> dict[str
 async def _repeat(traffic: Traffic, name: str, outcome: Outcome) -> None:
     for number in count():
         try:
-            with trio.fail_after(_ROUND_S, shield=name in _OVER_HTTP):
+            with trio.fail_after(_ROUND_S, shield=name in _OVER_HTTP or name == "typed_tasks"):
                 await getattr(traffic, name)(number)
         except Exception:
             logger.exception("round %d of %s failed", number, name)
@@ -164,6 +179,17 @@ async def _watch(
             with (folder / "samples.jsonl").open("a") as file:
                 file.write(json.dumps({"s": round(seconds * step / steps)} | readings) + "\n")
     outcome.trends = samples.trends()
+
+
+async def _restart_in_turn(cluster: MachineCluster, seconds: float, outcome: Outcome) -> None:
+    """Restart one machine after another, each once the cluster has recovered from the last."""
+    nodes = [node.name for node in (await cluster.until(lambda _: True)).nodes]
+    until_s = trio.current_time() + seconds
+    while not outcome.rounds["restart"] or trio.current_time() < until_s:
+        for machine in cluster.machines.values():
+            await machine.restart()
+            await cluster.settled(*nodes)
+            outcome.rounds["restart"] += 1
 
 
 async def _series(traffic: Traffic, node: int) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import ssl
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import confluent_kafka
@@ -18,6 +19,7 @@ import trio
 
 from chronosdb.client import AuthError, Client, NotFound, Reject, Worker, connect
 from tests.process.harness import now_ms
+from tests.process.load.soak import tasks
 from tests.support.waiting import once_unused
 
 #: The topics that last for the whole run. The frameworks create their own.
@@ -37,6 +39,7 @@ GRANTS: Final = [f"{verb}:*" for verb in ("publish", "consume", "read", "change"
 PAUSES_S: Final = {
     "native": 0.5,
     "frameworks": 1,
+    "typed_tasks": 0.2,
     "kafka": 1,
     "http": 2,
     "http_kept": 0.3,
@@ -61,10 +64,13 @@ def _recent() -> dict[str, Any]:
 class Traffic:
     """The activities. They leave nothing behind that retention does not delete."""
 
-    def __init__(self, admin: Client, settings: dict[str, Any], producer: trio.Process) -> None:
+    def __init__(
+        self, admin: Client, settings: dict[str, Any], producer: trio.Process, history: Path
+    ) -> None:
         self._db = admin
         self._settings = settings
         self._producer = producer
+        self._history = history
         self._trust = ssl.create_default_context(cafile=settings["ca"])
         self._kafka_config = {
             "bootstrap.servers": settings["kafka"],
@@ -93,6 +99,9 @@ class Traffic:
     async def frameworks(self, number: int) -> None:
         await self._producer.stdin.send_all(json.dumps([_job(number)]).encode() + b"\n")
         assert await self._producer.stdout.receive_some(), "the producer has failed; see its log"
+
+    async def typed_tasks(self, number: int) -> None:
+        await tasks.send_and_wait(self._db, self._history, number)
 
     async def kafka(self, number: int) -> None:
         await trio.to_thread.run_sync(_produce, self._kafka, number, 40)
@@ -213,9 +222,12 @@ class Traffic:
                 break
 
     async def retention(self, _number: int) -> None:
-        """Shorten the retention of the topics that the frameworks create, which is days."""
+        """Shorten the retention of the topics that the frameworks and tasks create, which is days."""
         for topic in await self._db.topics():
-            if topic.name.startswith(("celery", "django")) and "__bindings" not in topic.name:
+            if (
+                topic.name.startswith(("celery", "django", tasks.jobs.name))
+                and "__bindings" not in topic.name
+            ):
                 await self._db.update_topic(topic.name, retention="1m", dedup_window_ms=60_000)
 
     def api(self, number: int) -> httpx.AsyncClient:
