@@ -12,9 +12,11 @@ from bench.pieces import (
     failover,
     machines,
     overload,
+    pause,
     pending,
     production,
     replication,
+    results,
 )
 
 
@@ -28,6 +30,8 @@ def pieces() -> list[Piece]:
         _only(drain.piece(), "scattered, batches, 1,200,000", "scattered, batches, 12,400,000"),
         _only(pending.piece(), "10,000,000"),
         failover.piece(),
+        pause.piece(),
+        results.piece(),
         overload.piece(),
         replace(compaction.piece(), runs=1),
     ]

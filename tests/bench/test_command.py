@@ -54,6 +54,8 @@ SMALL_RUNS = [
     ("entrances --seconds 1 --callers 2", "events/s"),
     ("entrances --seconds 1 --callers 2 --nodes 3 --secure --work http-job", "events/s"),
     ("failover --case also", "serving s"),
+    ("pause --case stop", "pause s"),
+    ("results --events 1000", "results/s"),
     ("year --events 2000 --seconds 1", "received"),
     ("split --events 1000 --case split", "short job max s"),
     ("fleet --count 100", "publish max ms"),
@@ -97,11 +99,15 @@ def _column_names(output: str) -> list[str]:
     return [name.strip() for name in heading.split("┃")]
 
 
+#: The next `make bench` records these for the first time.
+NOT_YET_RECORDED = {"pause", "results"}
+
+
 def test_make_bench_records_exactly_the_published_tables():
     tables = read_record(MEASURED / "bench.json").tables
     published = {(table.piece, result.case) for table in tables for result in table.results}
     measured = {(piece.name, case.name) for piece in headline.pieces() for case in piece.cases}
-    assert measured <= published
+    assert {piece for piece, _ in measured - published} <= NOT_YET_RECORDED
     # Those cases exist only where PostgreSQL is installed.
     assert [case for _, case in published - measured if "PostgreSQL" not in case] == []
 
