@@ -18,7 +18,7 @@ OF_SHARE := -p tests.compat.selection --share $(or $(SHARE),0 1)
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal overload torture mixed cluster-load outages restarts upgrade-test released compat lowest newest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast test-long soak coverage check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal overload torture mixed cluster-load outages restarts upgrade-test released compat lowest newest mutants lock typescript-types clean
 
 # A line that begins with "##@" is the heading of the targets below it.
 help:
@@ -91,6 +91,16 @@ docs: $(READY) ## build the manual into site/, and fail on a broken link
 
 soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (about an hour), or share K of N: make soak SHARE="0 6"
 	$(PYTEST) -m soak $(OF_SHARE)
+
+# A process that is killed with SIGKILL reports nothing. Tracing can make a test of speed fail, so the report follows in any case.
+coverage: export COVERAGE_RCFILE := $(CURDIR)/tests/coverage.ini
+coverage: export COVERAGE_FILE := $(CURDIR)/build/coverage/data
+coverage: export CHECKOUT := $(CURDIR)
+coverage: $(READY) ## measure which lines and branches the tests execute, also in child processes: make coverage TESTS=tests/wal
+	$(INSTALL) 'coverage>=7.10.6'
+	rm -rf build/coverage
+	$(BIN)/coverage run -m pytest -q --numprocesses $(or $(JOBS),auto) --dist worksteal -m "not soak" $(TESTS); status=$$?; \
+	$(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report && exit $$status
 
 mutants: $(READY) ## inject bugs one at a time and check that the tests catch each, or a SHARE
 	$(BIN)/python -m tests.mutants -j 2 --share $(or $(SHARE),0 1) --slowdown 4

@@ -28,10 +28,11 @@ class Arcs:
     def __enter__(self) -> None:
         self.found = set()
         self._before = 0
+        self._tracer = sys.gettrace()
         sys.settrace(self._call)
 
     def __exit__(self, *_: object) -> None:
-        sys.settrace(None)
+        sys.settrace(self._tracer)
 
     def _call(self, frame: FrameType, _event: str, _argument: Any) -> Any:
         code = frame.f_code
