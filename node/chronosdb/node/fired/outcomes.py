@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby
+from collections.abc import Iterable, Sequence
 from typing import Final, cast
 
 from msgspec.structs import astuple, replace
@@ -12,13 +11,13 @@ from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.fired.holders import Holders
 from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.partition.delivering.holds import Hold
+from chronosdb.node.partition.notes import read_notes
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.records import FailureNote, SettleReason
+from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
 from chronosdb.raft import FeatureLevel
 from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
-from chronosdb.wal import OutOfRange
 from chronosdb.wire.choices import JobStatus, OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
 from chronosdb.wire.statuses import ENDINGS, STATUSES
@@ -289,7 +288,7 @@ async def read_failures(leader: Partition, marks: Iterable[Mark]) -> dict[Mark, 
     def read() -> dict[Mark, FailedAttempt]:
         found = {}
         nbytes = 0
-        for mark, note, ts_ms in _read_notes(leader, newest_first):
+        for mark, note, ts_ms in read_notes(leader, newest_first):
             if nbytes > _FAILURE_BYTES:
                 break
             error = note.error or ErrorTrace()
@@ -311,29 +310,13 @@ async def read_results(
     def read() -> dict[Mark, tuple[str | None, int]]:
         found = {}
         left = room
-        for mark, note, _ in _read_notes(leader, marks):
+        for mark, note, _ in read_notes(leader, marks):
             nbytes = len(note.result.encode())
             found[mark] = note.result if nbytes <= left else None, nbytes
             left -= nbytes if nbytes <= left else 0
         return found
 
     return await leader.events.in_thread(read) if marks else {}
-
-
-def _read_notes(
-    leader: Partition, marks: Iterable[Mark]
-) -> Iterator[tuple[Mark, FailureNote, int]]:
-    """Yield the marks whose records are stored, each with its note and log time. Blocking I/O."""
-    log = leader.history().log
-    for lsn, alike in groupby(marks, lambda mark: mark.lsn):
-        try:
-            record = log.read(lsn)
-        except OutOfRange:
-            continue
-        parts = (part for part in records.parts(record) if part.kind == records.Kind.FAILURE)
-        notes = list(map(records.read_failure, parts))[::-1]
-        for mark in alike:
-            yield mark, next(filter(mark.is_of, notes)), record.ts_ms
 
 
 def failures_among(marks: Iterable[Mark]) -> list[Mark]:
