@@ -20,6 +20,7 @@ from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
+from chronosdb.node.runtime.concurrency.fair_slots import FairSlots
 from chronosdb.node.runtime.scheduling.forwarding_hold import ForwardingHold
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch
@@ -36,9 +37,9 @@ T = TypeVar("T")
 class Traffic:
     """A class of requests to other nodes. Each has its own limit, so that none delays another."""
 
-    #: Concurrent requests, in all or to each node. A peer serves 512 at a time for all nodes.
+    #: Concurrent requests for one topic, to each node or in all; see `FairSlots`. A peer serves 512.
     limit: int
-    per_node: bool = False
+    per_node: bool = True
     timeout_ms: int = RESPONSE_TIMEOUT_MS
     #: Whether the timeout includes the wait for a free slot.
     times_queue: bool = False
@@ -120,7 +121,7 @@ class Router:
         self._metadata = metadata
         self._fanout = fanout
         self._routes: dict[type, _Route] = {}
-        self._limiters: dict[tuple[Traffic, str], trio.CapacityLimiter] = {}
+        self._slots: dict[tuple[Traffic, str], FairSlots] = {}
         self.serve(m.Publish, self._publish, INTERNAL)
         self.serve(m.Change, _change)
 
@@ -188,28 +189,28 @@ class Router:
     ) -> R:
         """Send a request to a node, within the limits of `traffic`; see `Fanout.request`."""
         key = traffic, node if traffic.per_node else ""
-        if key not in self._limiters:
-            self._limiters[key] = trio.CapacityLimiter(traffic.limit)
-        limiter = self._limiters[key]
+        if (slots := self._slots.get(key)) is None:
+            slots = self._slots[key] = FairSlots(traffic.limit)
+        topic = getattr(message, "topic", "")
+        lane = node, topic
         send = partial(self._fanout.request, within_ms=traffic.timeout_ms, bundled=traffic.bundled)
-        if traffic.bundled and limiter.available_tokens:
-            # Without a queue, the request needs neither a second timeout nor a pass of trio.
-            await trio.lowlevel.checkpoint_if_cancelled()
-            limiter.acquire_nowait()
+        await trio.lowlevel.checkpoint_if_cancelled()
+        if slots.take(lane):  # Without a queue, the request needs no second timeout.
             try:
                 return await send(node, message, response)
             finally:
-                limiter.release()
+                slots.release(lane)
         if traffic is CLIENT:
-            self._hold.note_queued(
-                getattr(message, "topic", ""), limiter.statistics().tasks_waiting
-            )
+            self._hold.note_queued(topic, slots.backlog(lane))
         with trio.move_on_after(traffic.timeout_ms / 1000 if traffic.times_queue else inf):
-            async with limiter:
+            await slots.wait(lane)
+            try:
                 result = await send(node, message, response)
-                if traffic is CLIENT:
-                    self._hold.note_answered(limiter.statistics().tasks_waiting)
-                return result
+            finally:
+                slots.release(lane)
+            if traffic is CLIENT:
+                self._hold.note_answered(topic, slots.backlog(lane))
+            return result
         raise timeout_error()
 
     def leader(self, topic: str, index: int) -> str:

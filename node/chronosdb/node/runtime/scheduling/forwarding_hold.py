@@ -38,8 +38,10 @@ class ForwardingHold:
         if ahead == _QUEUE_MAX:
             self.extend(_PROGRESS_S)
 
-    def note_answered(self, waiting: int) -> None:
+    def note_answered(self, topic: str, waiting: int) -> None:
         """Note that a leader has answered, and that `waiting` requests are still to be forwarded."""
+        if not (waiting or self.gate.waiting):
+            self.topics.discard(topic)
         self.extend(_PROGRESS_S if waiting > _QUEUE_MAX else 0)
 
     def extend(self, seconds: float) -> None:
