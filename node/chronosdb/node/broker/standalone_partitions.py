@@ -63,6 +63,8 @@ class StandalonePartitions(PartitionManager):
         self._opener = opener
         self._guard = guard
         self._partitions: dict[tuple[int, int], Partition] = {}
+        #: By topic id: the number of its partitions, if all of them are known to be open.
+        self._all_open: dict[int, int] = {}
         self._opening = trio.CapacityLimiter(_CONCURRENT_OPENS)
         self._being_opened = KeyedLock[tuple[int, int]]()
         #: Each event is set when its partition has opened, or the node stops.
@@ -176,12 +178,15 @@ class StandalonePartitions(PartitionManager):
 
     @override
     def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
-        if (info.id, index) in self._partitions:
+        if (info.id, index) in self._partitions or self._all_open.get(info.id) == info.partitions:
             return ()
         indices = (
             range(info.partitions) if index is None else range(info.partitions)[index : index + 1]
         )
-        return [each for each in indices if (info.id, each) not in self._partitions]
+        unopened = [each for each in indices if (info.id, each) not in self._partitions]
+        if index is None and not unopened:
+            self._all_open[info.id] = info.partitions
+        return unopened
 
     @override
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
@@ -210,6 +215,7 @@ class StandalonePartitions(PartitionManager):
         """Close the sealed partitions, and open all of the topic's, as a change of leader would."""
         error = Overloaded(f"topic {info.name!r} has just been split; try again")
         keys = [(info.id, index) for index in range(info.partitions)]
+        self._all_open.pop(info.id, None)
         sealed = [
             self._partitions.pop(key)
             for key in keys
@@ -229,6 +235,7 @@ class StandalonePartitions(PartitionManager):
     async def deleted(self, info: TopicInfo) -> None:
         assert self._nursery is not None
         keys = [(info.id, index) for index in range(info.partitions)]
+        self._all_open.pop(info.id, None)
         used = [self._partitions.pop(key) for key in keys if key in self._partitions]
         for partition in used:
             self.hooks.on_deposed(partition)

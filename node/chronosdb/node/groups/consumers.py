@@ -211,6 +211,15 @@ class Consumers:
         found = self._groups.get(key)
         return [] if found is None else list(found.partitions.values())
 
+    def with_work(self, key: GroupKey, *, takes_turn: bool) -> Partition | None:
+        """Return the partition whose turn it is to serve a pull, without visiting the idle ones."""
+        if (group := self._groups.get(key)) is None:
+            return None
+        index = group.pool.first_in_backlog(
+            lambda at: group.partitions[at].deliveries.has_work(key[1]), takes_turn=takes_turn
+        )
+        return None if index is None else group.partitions[index]
+
     @contextmanager
     def closed(self, topic: str) -> Iterator[None]:
         """Keep consumers from joining this topic's groups on this node during the `with` block."""

@@ -4,8 +4,10 @@ import pytest
 import trio
 
 from chronosdb.node.frontends.http import call
+from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from tests.node.frontends.http.support import LETTERS, G, lag, pull, settle
 from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
+from tests.support.in_process import broker
 
 ANN = {"host": "ann", "pid": 1}
 BOB = {"host": "bob", "pid": 2}
@@ -257,3 +259,21 @@ async def test_a_long_reason_is_shortened(autojump_clock, dead_letter):
         [letter] = await api.pages("/topics/t/dead-letters", "dead_letters")
         assert letter["failure"]["reason"] == reason[:1024]
         assert (await api.post(LETTERS + "/purge", ids=[7]))["count"] == 1
+
+
+@pytest.mark.long
+async def test_a_pull_asks_only_the_partitions_that_have_events(autojump_clock, monkeypatch):
+    asked = set()
+
+    def has_work(dispatcher, group, real=Dispatcher.has_work):
+        asked.add(dispatcher)
+        return real(dispatcher, group)
+
+    async with broker(autojump_clock) as node:
+        api = Api(node)
+        await api.put("/topics/t", partitions=12)
+        await pull(api)
+        monkeypatch.setattr(Dispatcher, "has_work", has_work)
+        await publish(api, 1, after=1)
+        assert len(await pull(api, limit=9, wait=2)) == 1
+    assert len(asked) == 1

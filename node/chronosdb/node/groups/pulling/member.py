@@ -7,10 +7,12 @@ cooperative client, the timeout stands for a crash, to which the rules in `sched
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Self
 
 import trio
 
+from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.pulling.attempts import ack_attempts, delay_of_at_least
 from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
@@ -40,8 +42,10 @@ class PullMember:
     """A subscription that has credit only while a pull takes events."""
 
     def __init__(
-        self, member_id: int, request: m.Subscribe, monotonic_ms: Callable[[], int]
+        self, consumers: Consumers, request: m.Subscribe, monotonic_ms: Callable[[], int]
     ) -> None:
+        member_id = consumers.next_member_id()
+        self._with_work = partial(consumers.with_work, (request.topic, request.group))
         offered = weakly(self._offered)
         self.subscription = PullSubscription(
             member_id, request, weakly(self._receive), lambda: bool(offered()), monotonic_ms
@@ -56,7 +60,6 @@ class PullMember:
         self._waiters = trio.lowlevel.ParkingLot()
         #: The current wait of each node.
         self._watches: dict[str, trio.CancelScope] = {}
-        self._turn = 0
         self._history = PullHistory()
 
     def __enter__(self) -> Self:
@@ -74,9 +77,9 @@ class PullMember:
         member = self.subscription
         return any(p.deliveries.in_flight(self._group, member) for p in member.partitions)
 
-    def ready(self) -> list[Partition]:
-        """Return the partitions that have an event to deliver."""
-        return [one for one in self.subscription.partitions if one.deliveries.has_work(self._group)]
+    def is_ready(self) -> bool:
+        """Tell whether some partition has an event to deliver."""
+        return self._with_work(takes_turn=False) is not None
 
     def news(self) -> GroupNews:
         """Return what would make a worker renew its leases early."""
@@ -98,7 +101,7 @@ class PullMember:
         self.subscription.watchers += 1
         try:
             with trio.move_on_after(wait_s) as self._watches[node]:
-                while not self.ready():
+                while not self.is_ready():
                     await self._waiters.park()
         finally:
             self.subscription.watchers -= 1
@@ -139,25 +142,22 @@ class PullMember:
 
     def _take_at_hand(self) -> bool:
         """Lease the events that are in memory, and tell whether to wait for further ready ones."""
-        member = self.subscription
-        partitions = list(member.partitions)
-        for _ in partitions:
-            self._turn += 1  # Take turns, so that no partition starves the others.
-            deliveries = partitions[self._turn % len(partitions)].deliveries
-            if deliveries.has_work(self._group):
-                deliveries.serve_now(deliveries.group(self._group))
-                if not (member.credits and self._has_room()):
-                    return False
-                if deliveries.has_work(self._group):
-                    return True  # Going on would starve a partition whose events must be read.
+        while partition := self._next_to_serve():
+            deliveries = partition.deliveries
+            deliveries.serve_now(deliveries.group(self._group))
+            if self.subscription.credits and self._has_room() and deliveries.has_work(self._group):
+                return True  # Going on would starve a partition whose events must be read.
         return False
+
+    def _next_to_serve(self) -> Partition | None:
+        has_room = self.subscription.credits and self._has_room()
+        return self._with_work(takes_turn=True) if has_room else None
 
     async def _take_when_read(self) -> None:
         frames = self._frames
         with trio.move_on_after(_NEXT_READ_S if frames else _FIRST_READ_S) as scope:
-            while self.subscription.credits and self._has_room() and (ready := self.ready()):
-                self._turn += 1
-                ready[self._turn % len(ready)].deliveries.group(self._group).host.wake()
+            while partition := self._next_to_serve():
+                partition.deliveries.group(self._group).host.wake()
                 taken = len(frames)
                 with trio.move_on_after(_NEXT_READ_S):
                     await self._waiters.park()

@@ -10,7 +10,7 @@ A pull says which partitions it could not ask, and fails if it could ask none (g
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -29,6 +29,7 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.stateless_messages import (
     ExtendLeases,
+    Lease,
     LeasesExtended,
     LeasesLost,
     Pull,
@@ -42,7 +43,7 @@ from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded, Timeout
 
 R = TypeVar("R", bound=m.Message)
 
@@ -53,6 +54,10 @@ _WATCH_MS: Final = 1000
 _POLL_S: Final = 0.1
 #: A numbered pull waits no longer than this for a leader that fails. Its client may know better nodes.
 _FAILING_S: Final = 3.0
+#: A pull waits this long for one of several leaders, and then goes on to the others.
+_PATIENCE_S: Final = 0.5
+#: A leader that has answered later than that is slow, not silent. For this long, pulls wait for it.
+_SLOW_S: Final = 10.0
 
 #: Takes the partitions of a pull that have no leader, or whose leader has not answered.
 OnMissed: TypeAlias = Callable[[list[int]], None]
@@ -79,6 +84,9 @@ class Puller:
         self._life = env.life
         self._output = output
         self._watching = KeyedLock[GroupKey]()
+        #: By leader, topic and group: the unfinished requests that their pulls have left behind.
+        self._overdue = Counter[tuple[str, str, str]]()
+        self._slow_until_s: dict[str, float] = {}
 
     async def pull(
         self, request: Pull, room: Callable[[], int], on_missed: OnMissed
@@ -181,7 +189,7 @@ class Puller:
 
         async def tell(node: str) -> None:
             with suppress(ChronosError):
-                await self._request(node, request, Pulled)
+                await self._lease_from(node, request)
 
         async with trio.open_nursery() as nursery:
             for node in leaders:
@@ -247,8 +255,7 @@ class Puller:
             if is_full or self._life.is_stopping:
                 break
             try:
-                part = replace(request, limit=limit)
-                frames += (await self._request(node, part, Pulled)).frames
+                frames += await self._lease_from(node, replace(request, limit=limit))
                 failures.pop(node, None)
             except ChronosError as error:
                 failures[node] = error
@@ -257,6 +264,46 @@ class Puller:
                     raise
                 drop_frames(error)
         return frames
+
+    async def _lease_from(self, node: str, request: Pull) -> list[m.Deliver]:
+        """Ask one leader for events. Raise Timeout early if it is silent and there are others."""
+        if (
+            node == self._fanout.me
+            or self._router.leaders(request.topic) == {node}
+            or self._metadata.view.feature_level < FeatureLevel.V4  # It may not know releases.
+        ):
+            return (await self._request(node, request, Pulled)).frames
+        key = node, request.topic, request.group
+        began_s = trio.current_time()
+        is_slow = began_s < self._slow_until_s.get(node, -math.inf)
+        patience = trio.move_on_after(math.inf if is_slow else _PATIENCE_S)
+
+        async def ask() -> list[m.Deliver]:
+            try:
+                frames = (await self._request(node, request, Pulled)).frames
+                if trio.current_time() > began_s + _PATIENCE_S:
+                    self._slow_until_s[node] = trio.current_time() + _SLOW_S
+                for frame in frames if patience.cancel_called else ():
+                    await self._request(node, _release(request, frame), LeasesLost)
+                return frames
+            finally:
+                patience.deadline = math.inf  # Both tasks must agree on whether it was cancelled.
+                if patience.cancel_called:
+                    self._count_overdue(key, -1)
+
+        if not (request.limit and key in self._overdue):
+            try:
+                with patience:
+                    return await self._broker.run_shielded(ask)
+            finally:
+                if patience.cancel_called:
+                    self._count_overdue(key, 1)
+        raise Timeout(f"node {node} has not answered a pull within {_PATIENCE_S} s; try again")
+
+    def _count_overdue(self, key: tuple[str, str, str], change: int) -> None:
+        self._overdue[key] += change
+        if not self._overdue[key]:
+            del self._overdue[key]
 
     async def _watch(self, request: Pull, failures: _Failures) -> list[str]:
         """Wait for a moment, and return early with the leaders that have an event."""
@@ -293,3 +340,11 @@ class Puller:
                 else run_each(leaders, ask_until_any, len(leaders))
             )
         return ready
+
+
+def _release(pull: Pull, frame: m.Deliver) -> SettleLeases:
+    """Return the request that hands back events which no client has seen."""
+    events = zip(frame.positions.cast("q"), frame.attempts.cast("H"), strict=True)
+    leases = [Lease(position, attempt, frame.since_ms) for position, attempt in events]
+    nack = SettleLeases(pull.topic, pull.group, frame.partition, leases, "nack", 0, "", False)
+    return replace(nack, release="unstarted", worker=pull.worker, cooperative=pull.cooperative)

@@ -90,7 +90,7 @@ class PullServer:
                     await member.watch(node, request.wait_ms / 1000)
                 finally:
                     self._watches[node] -= 1
-            return Pulled([], ready=bool(member.ready()))
+            return Pulled([], ready=member.is_ready())
 
     async def _settle(self, _node: str, request: SettleLeases) -> LeasesLost:
         key = (request.topic, request.group)
@@ -145,9 +145,7 @@ class PullServer:
             if (member := self._current(key)) is None:
                 await self._broker.lookup(partial(self._broker.topic, key[0]))
                 request = m.Subscribe(NO_REQUEST, 0, *key, mode, start, 0, _MEMBER)
-                member = PullMember(
-                    self._consumers.next_member_id(), request, self._clock.monotonic_ms
-                )
+                member = PullMember(self._consumers, request, self._clock.monotonic_ms)
                 await self._consumers.join(member.subscription, lambda _error: None)
                 self._members[key] = member
                 self._joined.set()

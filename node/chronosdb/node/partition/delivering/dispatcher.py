@@ -224,13 +224,17 @@ class Dispatcher:
     def wake(self) -> None:
         """Schedule a turn for every active group, because there may be events to deliver."""
         if self._active:
-            for name in self._active:
+            for name, group in self._active.items():
                 self._woken[name] = None
+                if group.pool.polled:
+                    group.pool.note_backlog(group.host.wake, has_events=True)
             self._agenda.soon(self._turn)
 
     def _wake_group(self, name: str) -> None:
-        if name in self._active:
+        if (group := self._active.get(name)) is not None:
             self._woken[name] = None
+            if group.pool.polled:  # A pull may come before the turn, and tries only the backlog.
+                group.pool.note_backlog(group.host.wake, has_events=True)
             self._agenda.soon(self._turn)
 
     def serve_now(self, group: Group) -> None:

@@ -299,6 +299,7 @@ class Group:
         if pool is not self.pool:
             self._leave_pool()
         self.pool = pool
+        pool.numbers[self.host.wake] = self.host.partition
         self.owner = pool.sole if self.rules.is_ordered else None
         if self.owner is not None:  # If it falls silent, it holds up the partition without a lease.
             self.owner.begin_lease(self.queue.policy.ack_timeout_ms)

@@ -34,7 +34,7 @@ class Pool:
         self._ready: OrderedDict[int, Member] = OrderedDict()
         self._idle: OrderedDict[int, Member] = OrderedDict()
         #: The polled members, by id. All pulls of a group share one.
-        self._polled: dict[int, Member] = {}
+        self.polled: dict[int, Member] = {}
         #: The callbacks of the partitions that wait for a member with capacity, each with the number
         #: of its turn, and the time since when its next event has waited.
         self._waiting: dict[Callable[[], None], tuple[int, float]] = {}
@@ -42,7 +42,9 @@ class Pool:
         self.turns = self.returned = 0
         #: The callbacks of those that have events to send, and of the members without windows, which
         #: hand their buffers back only for a member that asks.
-        self._backlog: set[Callable[[], None]] = set()
+        self._backlog: OrderedDict[Callable[[], None], None] = OrderedDict()
+        #: The number of each partition, by its callback.
+        self.numbers: dict[Callable[[], None], int] = {}
         #: The members with windows that were last told of no backlog, and of one.
         self._told: tuple[dict[int, Member], dict[int, Member]] = {}, {}
         #: How often a member has reported that it has finished events.
@@ -60,7 +62,7 @@ class Pool:
         former, self.sole = self.sole, None if self.members else member
         self.members[member.id] = member
         if member.is_polled:
-            self._polled[member.id] = member
+            self.polled[member.id] = member
         member.on_ready = self.offer
         self.note_backlog(member.wake, has_events=not member.has_windows)
         member.share(is_shared=self.sole is None)
@@ -75,7 +77,7 @@ class Pool:
         del self.members[member.id]
         self._ready.pop(member.id, None)
         self._idle.pop(member.id, None)
-        self._polled.pop(member.id, None)
+        self.polled.pop(member.id, None)
         self.isolating.pop(member.id, None)
         for told in self._told:
             told.pop(member.id, None)
@@ -116,14 +118,24 @@ class Pool:
     def forget(self, wake: Callable[[], None]) -> None:
         """Forget a partition that no longer delivers to these members."""
         self._waiting.pop(wake, None)
+        self.numbers.pop(wake, None)
         self.note_backlog(wake, has_events=False)
+
+    def first_in_backlog(self, accepts: Callable[[int], bool], *, takes_turn: bool) -> int | None:
+        """Find a partition whose events wait. With `takes_turn`, it then goes behind the others."""
+        for wake in self._backlog:
+            if (partition := self.numbers.get(wake)) is not None and accepts(partition):
+                if takes_turn:
+                    self._backlog.move_to_end(wake)
+                return partition
+        return None
 
     def note_backlog(self, wake: Callable[[], None], *, has_events: bool) -> bool:
         """Note whether a partition's events wait, and return whether that is news."""
         if has_events == (wake in self._backlog):
             return False
         had_events = bool(self._backlog)
-        (self._backlog.add if has_events else self._backlog.discard)(wake)
+        (self._backlog.setdefault if has_events else self._backlog.pop)(wake)
         if had_events != bool(self._backlog):
             misled = self._told[had_events].values()
             for member in list(islice(misled, _TOLD_AT_ONCE if had_events else None)):
@@ -149,7 +161,7 @@ class Pool:
 
     def has_other(self, member: Member) -> bool:
         """Tell whether any member but this one has capacity, or would have for an event."""
-        if any(other.watchers for other in self._polled.values()):
+        if any(other.watchers for other in self.polled.values()):
             return True
         return any(other is not member for other in self.candidates())
 
