@@ -17,7 +17,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from chronosdb.sched.runs import RunSet
+from chronosdb.sched.runs import NO_RUNS, RunSet
 
 #: An event runs alone for twice its longest run that ended in a crash, and this much more.
 _ALONE_EXTRA_MS: Final = 5000
@@ -45,8 +45,7 @@ class Suspects:
 
     def __init__(self) -> None:
         # Invariant: `_isolated` is a subset of `_suspected`.
-        self._suspected = RunSet()
-        self._isolated = RunSet()
+        self._suspected = self._isolated = NO_RUNS
         # By position. Invariant: its keys are a subset of `_suspected`.
         self._runs: dict[int, _Runs] = {}
 
@@ -96,6 +95,9 @@ class Suspects:
 
     def escalate(self, start: int, stop: int) -> None:
         """Raise the suspicion of the events numbered `[start, stop)` by one level."""
+        if self._suspected is NO_RUNS:  # Most groups never have a suspect, and save the memory.
+            self._suspected = RunSet()
+            self._isolated = RunSet()
         for run in self._suspected.overlaps(start, stop):
             self._isolated.add(*run)
         self._suspected.add(start, stop)
