@@ -22,16 +22,6 @@ KNOWN: tuple[Known, ...] = (
         ("urgent_events_go_first",),
         ("celery", "only right after a long job"),
     ),
-    Known(  # As in cluster:131003.
-        "a pull asks leaders in turn, so a silent one holds up the others' events for 3 s",
-        ("no_idle_capacity",),
-        ("pulling, just after a leader fell silent",),
-    ),
-    Known(  # As in cluster:134041.
-        "a rejected job runs again, unexplained, if its leader crashes before the dead letter is stored",
-        ("repeats_have_reasons",),
-        ("rejected just before an outage",),
-    ),
 )
 
 

@@ -961,12 +961,9 @@ def test_only_a_sole_member_that_is_frozen_keeps_a_buffer_of_urgent_jobs(joined_
     assert ("urgent_events_go_first" in broken(program, history)) == is_broken
 
 
-@pytest.mark.parametrize(("down_s", "is_known"), [(0.3, True), (0.9, False)])
-def test_a_rejection_is_known_to_be_lost_only_just_before_an_outage(down_s, is_known):
+def test_an_outage_does_not_excuse_the_repeat_of_a_rejected_job():
     job = Job("a.0", "a", 0.2, "reject")
-    program, history = case([(job, 0), (job, 5)], outages=[[0, down_s, 4]])
-    [finding] = [one for one in judge(program, history) if one.rule == "repeats_have_reasons"]
-    assert bool(known_as(finding)) == is_known
+    assert "repeats_have_reasons" in broken(*case([(job, 0), (job, 5)], outages=[[0, 0.3, 4]]))
 
 
 @pytest.mark.parametrize(
@@ -980,23 +977,12 @@ def test_celery_is_known_to_start_one_less_urgent_task_after_a_long_one(kind, la
     assert bool(known_as(finding)) == is_known
 
 
-@pytest.mark.parametrize(
-    ("kind", "machine", "start_s", "is_known"),
-    [
-        ("pull", 1, 4.4, True),
-        ("pull", 1, 4.6, False),
-        ("pull", 2, 4.4, False),
-        ("async", 1, 4.4, False),
-    ],
-)
-def test_a_silent_leader_is_known_to_hold_up_pulls_only_briefly(kind, machine, start_s, is_known):
-    program, history = case([(B, start_s)], kind=kind, outages=[(machine, 1, 2)])
+def test_a_silent_leader_does_not_excuse_the_wait_of_pulls_for_another():
+    program, history = case([(B, 4.4)], kind="pull", outages=[(1, 1, 2)])
     history.publishes[B].called_s = history.publishes[B].acked_s = 1
     own = partition_for(b"a", b"", 2)
     history.terms = {("t", own): [Term(-9, "m0", 0, 1)], ("t", 1 - own): [Term(-9, "m1", 1, 1)]}
-    findings = judge(replace(program, machines=(1, 1, 1), partitions=2), history)
-    [finding] = [one for one in findings if one.rule == "no_idle_capacity"]
-    assert bool(known_as(finding)) == is_known
+    assert "no_idle_capacity" in broken(replace(program, machines=(1, 1, 1), partitions=2), history)
 
 
 def test_a_pause_of_a_limited_group_after_a_planned_stop_is_not_excused():

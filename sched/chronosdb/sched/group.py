@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 RELEASE_STEP: Final = 128
 #: About the number of events whose leases one call lets expire.
 EXPIRE_STEP: Final = 4096
+#: The failures of a saved retry that stands for a parked event, which is never delivered again.
+GIVEN_UP: Final = ATTEMPTS_MAX
 
 
 class Grant(NamedTuple):
@@ -158,16 +160,25 @@ class GroupQueue:
         self._departures: dict[int, _Departure] = {}
         saved = RetryTable(retries)
         saved.drop(0, cursor.low)
-        self._retries = RetryQueue(saved)
         if saved:
-            positions = saved.rows()["position"].copy()
-            is_settled = self._ahead.holds(positions)
-            for position in positions[is_settled].tolist():
-                self._retries.drop(position, position + 1)
-            positions = positions[~is_settled]
-            self._ahead.add_many(positions[positions >= visible.end])
-            for position in positions[positions < visible.end].tolist():
-                self._ahead.add(*visible.span(position, position + 1))
+            self._restore(saved)
+        self._retries = RetryQueue(saved)
+
+    def _restore(self, saved: RetryTable) -> None:
+        """Reserve the events of saved retries. Drop the settled ones, and park the given-up ones."""
+        rows = saved.rows()
+        positions = rows["position"].copy()
+        is_settled = self._ahead.holds(positions)
+        for position in positions[is_settled].tolist():
+            saved.drop(position, position + 1)
+        if self.policy.gives_up:
+            self._parked.add_many(positions[(rows["failures"] == GIVEN_UP) & ~is_settled])
+        for run in self._parked:
+            saved.drop(*run)
+        positions = positions[~is_settled]
+        self._ahead.add_many(positions[positions >= self.visible.end])
+        for position in positions[positions < self.visible.end].tolist():
+            self._ahead.add(*self.visible.span(position, position + 1))
 
     @property
     def cursor(self) -> Cursor:

@@ -23,8 +23,6 @@ BACKOFF_S = 2.0
 TAKEOVER_S = 1.5
 #: A clock that is ahead delays nothing until the cluster has noticed it, which takes this long.
 _NOTICE_S = 1.0
-#: A node stops waiting for a silent peer's answer within this time.
-_SILENCE_S = 3.5
 #: A machine that has returned counts for a majority within this time.
 _REJOIN_S = 1.0
 #: A leader that hands over stops delivering at most this long before its successor is elected.
@@ -58,17 +56,6 @@ def failovers(view, job, start_s):
                 is_withheld = one.grace and called_s < one.end_s and one.grace[0] <= start_s
                 found.append((one.begin_s, one.grace[1] if is_withheld else one.resumed_s))
     return common(union(found), view.around.unsettled)
-
-
-def circumstances(view, begin_s, end_s):
-    """Yield the tags by which `known.py` tells the waits that a cluster's changes cause."""
-    history = view.history
-    if view.group.kinds <= set(OVER_HTTP):
-        places = [role for role in history.terms if role[0] == view.program.topic]
-        for term, until_s in (pair for place in places for pair in _terms(history, place)):
-            for down_s, _ in _outages(history, term.machine, term.begin_s, until_s):
-                if down_s <= begin_s and end_s < down_s + _SILENCE_S:
-                    yield "pulling, just after a leader fell silent"
 
 
 @lru_cache(maxsize=4096)

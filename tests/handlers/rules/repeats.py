@@ -12,8 +12,6 @@ REPEATS = "repeats: "
 #: A line may wait for this long, and one that says what was left out for this long.
 _LINE_S = 2.0
 _SUMMARY_S = 12.0
-#: A rejected event becomes a dead letter within this time.
-_LETTER_S = 0.5
 
 
 def repeats_have_reasons(view):
@@ -33,14 +31,7 @@ def repeats_have_reasons(view):
             else:
                 text = f"{job.name} started at {earlier.start_s:.3f} and {later.start_s:.3f}"
                 text += f"; logged: {named + unnamed}, justified: {justified}"
-                yield text, *_circumstances(view, earlier)
-
-
-def _circumstances(view, call):
-    """Yield the tags by which `known.py` tells a repeat."""
-    crashes = (begin_s for begin_s, _ in view.around.outages)
-    if call.job.then == "reject" and any(0 <= at_s - call.end_s < _LETTER_S for at_s in crashes):
-        yield "rejected just before an outage"
+                yield text
 
 
 def reported_repeats_are_real(view):

@@ -13,7 +13,7 @@ from tests.handlers.consumers import BATCH_S, RENEW_S
 from tests.handlers.history import Judged, Life
 from tests.handlers.periods import common, overlap, union, without
 from tests.handlers.programs import TIMER_S, Job
-from tests.handlers.rules import excuses, failovers
+from tests.handlers.rules import excuses
 from tests.handlers.rules.excuses import MOVE_S
 
 #: How long later or less urgent events may pass one. I34 says "about a second".
@@ -137,7 +137,6 @@ def _circumstances(view, job, begin_s, end_s):
     if overlap(view.stalls, begin_s, end_s):
         yield "beside a frozen worker"
     yield from view.around.about(job)
-    yield from failovers.circumstances(view, begin_s, end_s)
 
 
 class _KeptByFrozen:

@@ -1,5 +1,6 @@
 """Moves events that exhausted their delivery attempts to the topic `<topic>.dlq`.
 
+The log first notes that the event was given up, so that no later leader delivers it again.
 The copy is made durable before the original is marked as done, so an event is never lost. A crash
 in between repeats the copy, which is deduplicated: its id derives from the consumer group's
 identity and the event's delivery position.
@@ -15,7 +16,7 @@ import hashlib
 import logging
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
@@ -27,6 +28,7 @@ from msgspec.structs import asdict
 from chronosdb.node.broker.lanes import Lanes
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter, DeadLetterQueue
+from chronosdb.node.partition.notes import read_notes
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.stored.targeted import as_published
@@ -107,7 +109,7 @@ class DeadLetterPublisher:
                     pass
 
     def stop(self) -> None:
-        """Stop publishing. Events still awaiting dead-lettering are redelivered after a restart."""
+        """Stop publishing. The next leader publishes the letters that are left."""
         self._lanes.stop()
 
     async def run(self) -> None:
@@ -126,7 +128,7 @@ class DeadLetterPublisher:
     async def _drain(self, lane: _Lane) -> None:
         """Publish one queue of dead letters until it is empty or its source partition stops.
 
-        In the latter case, the partition's next leader redelivers the remaining events.
+        In the latter case, the partition's next leader publishes the remaining letters.
         """
         source = lane.route.source
         while lane.letters and not source.stopping:
@@ -223,7 +225,7 @@ def _log(source: Partition, letter: DeadLetter, name: str) -> None:
         letter.group,
         name,
         letter.attempts,
-        letter.reason,
+        letter.reason or "it failed under a former leader",
     )
 
 
@@ -242,6 +244,8 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     runs = [(letter.position, letter.position + 1) for letter in wanted]
     try:
         due, pages = await source.events.at_positions(runs, _BATCH_BYTES)
+        wanted = wanted[: sum(page.batch.count for page in pages)]
+        wanted = [one if one.reason else await _with_reason(source, one) for one in wanted]
     except WalError as error:  # In a cluster, repair makes a later attempt succeed.
         raise errors.from_log_error(error) from None
     events = ((page.batch, i) for page in pages for i in range(page.batch.count))
@@ -258,6 +262,16 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None
         for letter, event, offset, due_ms in found
     ]
+
+
+async def _with_reason(source: Partition, letter: DeadLetter) -> DeadLetter:
+    """Return a letter with the reason and the error of its event's last logged failure."""
+    marks = await source.read(source.outcomes.marks, letter.position, letter.position + 1)
+    last = [mark for mark in marks if mark.group == letter.group and mark.is_failure][-1:]
+    for _, note, _ in await source.events.in_thread(lambda: list(read_notes(source, last))):
+        if note.attempt == letter.attempts:
+            return replace(letter, reason=note.reason, error=note.error)
+    return replace(letter, reason="the reason was lost in a restart or failover")
 
 
 def _copy(

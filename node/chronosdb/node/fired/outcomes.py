@@ -18,6 +18,7 @@ from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
 from chronosdb.raft import FeatureLevel
 from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
+from chronosdb.sched.group import GIVEN_UP
 from chronosdb.wire.choices import JobStatus, OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
 from chronosdb.wire.statuses import ENDINGS, STATUSES
@@ -183,9 +184,14 @@ class OutcomeReader:
     def _unsettled_state(self, group: str, position: int) -> str:
         if position in self._leader.groups[group].stopping:
             return self._stopping(group, position).state
-        queue = self._leader.deliveries.queue(group)
-        is_dead = queue is not None and queue.is_given_up(position)
+        is_dead = self._is_given_up(group, position)
         return "dead" if is_dead else self._unsettled(group, position).state
+
+    def _is_given_up(self, group: str, position: int) -> bool:
+        if (queue := self._leader.deliveries.queue(group)) is not None:
+            return queue.is_given_up(position)
+        retry = self._leader.groups[group].retries.get(position)
+        return retry is not None and retry.failures == GIVEN_UP
 
     def _while_running(
         self, outcome: GroupOutcome, position: int, marks: Sequence[Mark]
@@ -217,7 +223,7 @@ class OutcomeReader:
         state = settled_state(leader, group, position, marks)
         if state is None and position in leader.groups[group].stopping:
             return self._stopping(group, position)
-        if state == "dead" or (state is None and queue is not None and queue.is_given_up(position)):
+        if state == "dead" or (state is None and self._is_given_up(group, position)):
             name = letter_id(leader, group, leader.groups[group].since_ms, position)
             return GroupOutcome(group, "dead", letter_id=name.decode())
         if state is not None:

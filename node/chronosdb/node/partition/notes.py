@@ -12,9 +12,7 @@ from chronosdb.node.partition.views.outcomes import Mark
 from chronosdb.wal import OutOfRange
 
 
-def read_notes(
-    leader: Partition, marks: Iterable[Mark]
-) -> Iterator[tuple[Mark, FailureNote, int]]:
+def read_notes(leader: Partition, marks: Iterable[Mark]) -> Iterator[tuple[Mark, FailureNote, int]]:
     """Yield the marks whose records are stored, each with its note and log time. Blocking I/O."""
     log = leader.history().log
     for lsn, alike in groupby(marks, lambda mark: mark.lsn):

@@ -26,6 +26,7 @@ class DeadLetter:
     since_ms: int
     position: int
     attempts: int
+    #: Empty if only the log has it, because the event has failed under a former leader.
     reason: str
     error: ErrorTrace | None = None
 

@@ -20,6 +20,7 @@ from chronosdb.node.partition.delivering import lent
 from chronosdb.node.partition.delivering.attempt_log import PassReport
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.delivering.endings import post_given_up
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.fork import Fork
@@ -268,6 +269,8 @@ class Dispatcher:
         if saved.stopping:
             group.stop_jobs(saved.stopping)
             group.settle_stopped()
+        if group.queue.dead_letters:
+            post_given_up(group.host, name, saved.since_ms, saved.retries.rows())
         self.on_open(group)
 
     def _build_group(self, name: str, policy: RetryPolicy, mode: str) -> Group:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final, Protocol, final
 
 from chronosdb.node.partition.delivering.attempt_log import AttemptLog
@@ -21,13 +22,15 @@ from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.stored.records import RetryRow
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome, ignore
-from chronosdb.sched import Failure, GroupQueue, Lease
+from chronosdb.sched import Failure, GroupQueue, Lease, RetryRows
+from chronosdb.sched.group import GIVEN_UP
 from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.messages import WorkerInfo
 
 #: A member that leaves for one of these reasons has not crashed.
 _ORDERLY: Final = frozenset({Reason.INTERRUPTED, Reason.UNREPORTED})
+_LETTERS_PER_STEP: Final = 1024
 
 
 class _Group(Protocol):
@@ -194,7 +197,7 @@ class Endings:
         return member, cause.reason
 
     def _record(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:
-        """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
+        """Write RETRY records for failed deliveries, and dead-letter those with no attempts left."""
         group = self._group
         host = self._host
         error = cause.error if host.failures.is_enabled() else None
@@ -204,22 +207,34 @@ class Endings:
         if group.stops is not None:
             failures = group.stops.spare(failures)
             group.settle_stopped()
+        now_ms = host.clock.now_ms()
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
-            for f in failures
             if f.retry is not None
+            else RetryRow(f.position, f.attempt, now_ms, GIVEN_UP)
+            for f in failures
         ]
         dead = [
             DeadLetter(group.name, group.saved.since_ms, f.position, f.attempt, cause.text, error)
             for f in failures
             if f.retry is None
         ]
-        if rows:
-            group.log_retries(rows, writes.add())
         if dead:
             host.on_dead_letters(dead)
+        if rows:
+            group.log_retries(rows, writes.add())
         writes.seal()
         host.wake()
+
+
+def post_given_up(host: Host, group: str, since_ms: int, saved: RetryRows) -> None:
+    """Dead-letter, in steps, the events whose saved retries say that they were given up."""
+    step = saved[:_LETTERS_PER_STEP]
+    rows = step.compress(step["failures"] == GIVEN_UP).tolist()
+    if letters := [DeadLetter(group, since_ms, at, attempt, "") for at, attempt, *_ in rows]:
+        host.on_dead_letters(letters)
+    if len(rest := saved[_LETTERS_PER_STEP:]):
+        host.agenda.soon(partial(post_given_up, host, group, since_ms, rest))
 
 
 def _leases(cause: Cause, held: HeldLeases) -> Iterable[tuple[int, int, int, int]]:
