@@ -94,6 +94,7 @@ from chronosdb.common.arguments import (
     time_ms,
 )
 from chronosdb.common.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
+from chronosdb.common.durability import insync_warning
 from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.common.retention import RetentionWarning, window_warning
 from chronosdb.common.reuse import check_reuse, transact_kind
@@ -223,6 +224,8 @@ class Client:
         self._cluster.update_topic(reply)
         if reply.created and (warning := window_warning(name, checked, reply.topic.settings)):
             warnings.warn(warning, RetentionWarning, stacklevel=2)
+        if warning := insync_warning(name, reply.topic.settings, checked):
+            warnings.warn(warning, UserWarning, stacklevel=2)
         return reply.topic
 
     async def update_topic(
@@ -251,6 +254,8 @@ class Client:
         self._cluster.update_topic(reply)
         if warning := window_warning(name, changes, reply.topic.settings):
             warnings.warn(warning, RetentionWarning, stacklevel=2)
+        if warning := insync_warning(name, reply.topic.settings, [*changes, *names]):
+            warnings.warn(warning, UserWarning, stacklevel=2)
         return reply.topic
 
     async def split_topic(

@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 import trio
 
+from chronosdb.common.durability import insync_warning
 from chronosdb.common.retention import window_warning
 from chronosdb.node.broker.dead_letters import DeadLetterPublisher
 from chronosdb.node.broker.effect_gate import EffectGate
@@ -397,8 +398,7 @@ class Broker:
         )
         await self._metadata.propagate()
         info = self.topic(name)
-        if warning := window_warning(name, changes, info.settings):
-            logger.warning("%s", warning)
+        _log_warnings(info, changes, reset)
         return info
 
     def check_update(
@@ -536,8 +536,7 @@ class Broker:
             await self._partition_manager.created(info)
         if result.created:
             logger.info("topic %s was created", info.name)
-            if warning := window_warning(info.name, command.settings, info.settings):
-                logger.warning("%s", warning)
+            _log_warnings(info, command.settings)
         return info, result.created
 
     async def _open_partitions(self, topic: str, index: int | None) -> None:
@@ -558,6 +557,12 @@ class Broker:
             with trio.move_on_after(_REMOVAL_WAIT_S):
                 await self._partition_manager.deleted(info)
         logger.info("topic %s was deleted", info.name)
+
+
+def _log_warnings(info: TopicInfo, given: Mapping[str, int], reset: Sequence[str] = ()) -> None:
+    insync = insync_warning(info.name, info.settings, [*given, *reset])
+    for warning in filter(None, (window_warning(info.name, given, info.settings), insync)):
+        logger.warning("%s", warning)
 
 
 async def _reply_with(

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from chronosdb.common.durability import insync_warning
 from chronosdb.node.configuration.worker_addresses import start_order
 from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.health.report import abbreviated
@@ -137,6 +138,13 @@ def two_replica_notices(view: ClusterView, machines: int) -> Iterator[m.Problem]
                 f" `chronos cluster set-replication {topic.name} 3`"
             )
             yield m.Problem("two_replicas", NOTICE, "", topic.name, message)
+
+
+def insync_notices(view: ClusterView) -> Iterator[m.Problem]:
+    """Give a notice for each topic whose publishes do not wait for `min_insync` replicas."""
+    for topic in view.topics.values():
+        if message := insync_warning(topic.name, topic.settings):
+            yield m.Problem("min_insync_unenforced", NOTICE, "", topic.name, message)
 
 
 def metadata_problems(

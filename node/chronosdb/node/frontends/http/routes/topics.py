@@ -7,6 +7,7 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta, Struct, field
 
 from chronosdb.common.arguments import check_reset, check_settings, split_pause_ms
+from chronosdb.common.durability import insync_warning
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -62,7 +63,9 @@ async def list_topics(call: Call) -> m.TopicsReply:
 async def create_topic(call: Call, topic: Name, body: NewTopic) -> m.TopicInfo:
     """Create a topic, or confirm that an identical one exists."""
     settings = _numbers(body.settings)
-    return (await call.retry(call.session.create_topic, topic, body.partitions, settings)).topic
+    info = (await call.retry(call.session.create_topic, topic, body.partitions, settings)).topic
+    call.warning = insync_warning(topic, info.settings, settings) or ""
+    return info
 
 
 @routes.get("/topics/{topic}")
@@ -76,7 +79,10 @@ async def update_topic(call: Call, topic: Name, body: TopicChange) -> m.TopicInf
     """Change some settings of a topic."""
     settings = {name: value for name, value in body.settings.items() if value is not None}
     reset = check_reset(sorted(body.settings.keys() - settings.keys()))
-    return (await call.retry(call.session.update_topic, topic, _numbers(settings), reset)).topic
+    changes = _numbers(settings)
+    info = (await call.retry(call.session.update_topic, topic, changes, reset)).topic
+    call.warning = insync_warning(topic, info.settings, [*changes, *reset]) or ""
+    return info
 
 
 @routes.delete("/topics/{topic}")
