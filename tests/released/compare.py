@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from chronosdb.client import Conflict, InvalidArgument, NotFound
+
 Facts = dict[str, Any]
 
 #: Keys of lists that may grow at the end, grow anywhere, and (the last two) only shrink.
@@ -35,9 +37,16 @@ def _problems(what: str, attempt: Callable[[], Iterable[str]]) -> list[str]:
     found: list[str] = []
     try:
         found.extend(attempt())
-    except Exception:  # noqa: BLE001 - reported as a finding
-        found.append(f"{what}: {traceback.format_exc()}")
+    except Exception as error:  # noqa: BLE001 - reported as a finding
+        found.append((Certain if _is_refusal(error) else str)(f"{what}: {traceback.format_exc()}"))
     return found
+
+
+def _is_refusal(error: BaseException) -> bool:
+    """Tell whether a node has refused a call for good. A busy machine causes no such error."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_refusal, error.exceptions))
+    return isinstance(error, NotFound | Conflict | InvalidArgument)
 
 
 def broken(then: Any, now: Any, path: tuple[str, ...] = ()) -> Iterator[str]:

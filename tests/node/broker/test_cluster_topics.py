@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.raft import NO_LEADER, NodeState, TopicInfo
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import InvalidArgument, NotFound, NotLeader
+from chronosdb.wire.errors import InvalidArgument, NotFound, NotLeader, Overloaded
 from tests.support.in_cluster import Cluster, Node, cluster
 from tests.support.raw_client import RawClient, event
 from tests.support.waiting import until
@@ -211,3 +212,61 @@ async def test_a_node_stays_fenced_until_its_replicas_are_open(
     await node.settled()
     assert node.mode.may_lead()
     assert nodes.any.view.nodes[node.name].state is NodeState.ALIVE
+
+
+async def create_unknown_to_followers(nodes: Cluster, name: str, late_s: float) -> list[Node]:
+    """Begin to create a topic, and return the nodes that apply the metadata only later."""
+    leader = await nodes.raft_leader()
+    followers = [node for node in nodes.running if node is not leader]
+    until_s = trio.current_time() + late_s
+    for metadata in (node.mode.metadata for node in followers):
+
+        def show_late(applied, metadata=metadata, show=metadata._show):
+            show(applied if trio.current_time() >= until_s else metadata._applied)
+
+        metadata._show = show_late
+    await (await leader.connect()).post(m.CreateTopic(9000, name, 1, {}))
+    await until(lambda: name in leader.view.topics, 1, every_s=0.001)
+    return followers
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "request_",
+    [
+        m.DescribeTopic(1, "t"),
+        m.Publish(1, "t", 0, encode_batch([event("e")])),
+        m.Get(1, "t", 0, b"e"),
+        m.CountPending(1, "t", 0, 0, 1, None),
+        m.Subscribe(1, 1, "t", "g", "shared", "earliest", 1),
+    ],
+    ids=lambda one: type(one).__name__,
+)
+async def test_a_node_that_lags_does_not_deny_a_new_topic(nodes, request_) -> None:
+    [follower, _] = await create_unknown_to_followers(nodes, "t", 0.3)
+    client = await follower.connect()
+    await client.post(replace(request_, request=9000))
+    with pytest.raises(Overloaded, match="new topic"):
+        await client.reply(9000)
+
+
+@pytest.mark.long
+async def test_a_missing_topic_is_denied_without_a_raft_entry(nodes) -> None:
+    leader = await nodes.raft_leader()
+    await trio.sleep(5)
+    before = leader.mode.metadata.applied_index
+    with pytest.raises(NotFound):
+        await describe(other_than(nodes, leader.name))
+    assert leader.mode.metadata.applied_index == before
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("partitions", [1, 2, 3])  # This varies the new topic's leader.
+async def test_dead_letters_can_be_listed_while_their_topic_is_created(nodes, partitions) -> None:
+    await nodes.topic(partitions=partitions)
+    async with nodes.library() as db:
+        await nodes.any.mode.metadata.transfer(nodes.any.name)  # The client asks this node first.
+        await create_unknown_to_followers(nodes, "t.dlq", 0.3)
+        for _ in range(20):
+            assert await db.dlq.inspect("t", "e") is None
+            await trio.sleep(0.02)

@@ -87,6 +87,7 @@ class Service:
         #: The policy of sessions that have not logged in.
         self.policy = LoginRequired() if self.requires_login else Policy()
         self.is_cut_off = backend.is_cut_off
+        self.check_denial = backend.broker.check_denial
         self.webhook_targets = backend.webhooks.targets
         events.serve(backend.broker.router)
         for kind, declared in LEADER_REQUESTS.items():

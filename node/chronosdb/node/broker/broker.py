@@ -17,7 +17,7 @@ from chronosdb.node.broker.effect_gate import EffectGate
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
 from chronosdb.node.broker.relay import EffectRelay
-from chronosdb.node.broker.router import Router
+from chronosdb.node.broker.router import DENIAL, Router
 from chronosdb.node.broker.topic_rules import (
     CursorBudget,
     check_bounds,
@@ -39,6 +39,7 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition, options_for, policy_for, retention_for
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.concurrency.future import await_callback
@@ -57,6 +58,7 @@ from chronosdb.raft import (
 from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull, Log
+from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
 
@@ -94,6 +96,8 @@ class Broker:
         self._nursery: trio.Nursery | None = None
         #: Held while a topic is created or deleted, or its partitions are opened.
         self._changing = KeyedLock[str]()
+        self._fanout = fanout
+        fanout.serve(m.DescribeTopic, self._confirm_topic)
         self.router = Router(self, metadata, fanout, opener.forwarding)
         self.dead_letters = DeadLetterPublisher(self, self.router)
         self.relay = EffectRelay(self, self.router)
@@ -150,6 +154,33 @@ class Broker:
         if not self._standalone:
             await self._metadata.read()
         return find()
+
+    def check_denial(self, error: NotFound, reply: Callable[[ChronosError], None]) -> None:
+        """Pass `error` to `reply`, or Overloaded if it denies a topic that the Raft leader has.
+
+        Most nodes learn of a new topic after that leader. Unlike `lookup`, this writes no Raft entry.
+        """
+        topic = error.details.get("topic", "")
+        leader = self._metadata.leader or self._fanout.me
+
+        async def ask() -> None:
+            try:
+                await self.router.request(
+                    leader, m.DescribeTopic(NO_REQUEST, topic), m.Done, DENIAL
+                )
+            except ChronosError:
+                reply(error)
+            else:
+                reply(Overloaded(f"this node does not know the new topic {topic!r} yet; try again"))
+
+        if topic and leader != self._fanout.me and self._nursery and not self._stopping:
+            self._nursery.start_soon(ask)
+        else:
+            reply(error)
+
+    async def _confirm_topic(self, _node: str, request: m.DescribeTopic) -> m.Done:
+        self.topic(request.name)
+        return m.Done(NO_REQUEST)
 
     def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
         """Return a partition led by this node.

@@ -52,17 +52,19 @@ INTERNAL: Final = Traffic(64)
 #: Short requests of clients.
 CLIENT: Final = Traffic(64, times_queue=True, bundled=True)
 #: Listings and bulk changes, which can take long.
-SCAN: Final = Traffic(32, timeout_ms=25_000)
+SCAN: Final = Traffic(32, per_node=False, timeout_ms=25_000)
 #: The search for the events that a transaction changes. Its commit waits for two of these.
-SEARCH: Final = Traffic(32, per_node=True, timeout_ms=750, times_queue=True)
+SEARCH: Final = Traffic(32, timeout_ms=750, times_queue=True)
 #: Leasing and settling events over HTTP.
-PULL: Final = Traffic(64, per_node=True, bundled=True)
+PULL: Final = Traffic(64, bundled=True)
 #: Requests for a share of a group's limits.
-QUOTA: Final = Traffic(32, per_node=True, timeout_ms=1000, times_queue=True)
+QUOTA: Final = Traffic(32, timeout_ms=1000, times_queue=True)
+#: Asks the Raft leader whether a topic exists, before a client is told that it does not.
+DENIAL: Final = Traffic(16, timeout_ms=500, times_queue=True, bundled=True)
 #: The effects of committed transactions.
-RELAY: Final = Traffic(64, per_node=True)
+RELAY: Final = Traffic(64)
 #: Waits for the jobs that were running at a split.
-LOANS: Final = Traffic(32, per_node=True)
+LOANS: Final = Traffic(32)
 
 #: The only requests for a partition that a node below feature level 1 accepts from its peers.
 _BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})

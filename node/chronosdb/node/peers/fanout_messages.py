@@ -596,6 +596,7 @@ _ROUTED: Final = (
 #: The other requests, which are sent to a node by name, and their responses.
 _NodeRequest: TypeAlias = (
     m.DescribeGroup
+    | m.DescribeTopic
     | m.EvictMember
     | m.PutSchedule
     | m.PauseSchedule
