@@ -10,6 +10,7 @@ import trio
 from chronosdb.client import AuthError, Conflict, InvalidArgument
 from chronosdb.tasks import JobFailed, Tasks
 from tests.support.feature_levels import NAMES, mixed
+from tests.support.in_process import broker
 from tests.support.secured import secured_broker, token_of
 from tests.tidy.commands import problem
 
@@ -39,6 +40,17 @@ async def attempts_of_a_failure(db, **options):
         with pytest.raises(JobFailed):
             await (await task.send()).result()
     return len(runs)
+
+
+async def test_a_task_runs_on_nodes_whose_dedup_window_exceeds_a_week(clock):
+    month_ms = 30 * 86_400_000
+    jobs, pay = version()
+    async with (
+        broker(clock, dedup_window_ms=month_ms, retention_ms=month_ms) as node,
+        node.library() as db,
+        jobs.running(db),
+    ):
+        assert await (await pay.send(3)).result() == 3
 
 
 async def test_an_edited_policy_takes_effect(db):

@@ -12,7 +12,15 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
-from chronosdb.client import AuthError, Client, Conflict, NotFound, Schedule, TopicInfo
+from chronosdb.client import (
+    AuthError,
+    Client,
+    Conflict,
+    InvalidArgument,
+    NotFound,
+    Schedule,
+    TopicInfo,
+)
 from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.common.cron_spellings import standard_cron
@@ -29,7 +37,13 @@ async def create_topic(db: Client, task: Declaration) -> TopicInfo:
     """Create a task's topic, and its group if the user may, so that retention keeps its jobs."""
     settings = {**task.policy, "retention_ms": _RETENTION}
     with _needs_administer(f"create {task.topic}", ["topic", "create", task.topic], settings):
-        topic = await db.create_topic(task.topic, exist_ok=True, **settings)  # type: ignore[arg-type]
+        create = partial(db.create_topic, task.topic, exist_ok=True)
+        try:
+            topic = await create(**settings)  # type: ignore[arg-type]
+        except (
+            InvalidArgument
+        ):  # The nodes' dedup window may be longer, and their retention with it.
+            topic = await create(**task.policy)  # type: ignore[arg-type]
     with suppress(AuthError, Conflict):  # A worker creates it, or says what is wrong.
         await db.create_group(task.topic, GROUP, mode=task.options.get("mode"))
     return topic
