@@ -166,3 +166,26 @@ def test_crashes_in_any_order_lose_nothing_acknowledged(seed):
     for replica in cluster.replicas.values():
         assert replica.view == cluster.leader()[1].view
         assert acked <= set(replica.view.topics)
+
+
+@pytest.mark.parametrize("voters", [3, 5])
+@pytest.mark.parametrize("seed", range(5))
+def test_voters_that_hurry_together_elect_a_leader_at_once(seed, voters):
+    cluster = RaftCluster(seed, voters, Options())
+    cluster.run(5)
+    crashed, _ = cluster.leader()
+    cluster.crash(crashed)
+    for replica in cluster.replicas.values():
+        replica.hurry()
+    cluster.run(0.7)
+    assert cluster.leader()[0] != crashed
+
+
+def test_one_voter_that_hurries_deposes_no_leader():
+    cluster = elected()
+    name, leader = cluster.leader()
+    term = leader.term
+    next(one for other, one in cluster.replicas.items() if other != name).hurry()
+    cluster.run(3)
+    assert leader.is_leader
+    assert leader.term == term

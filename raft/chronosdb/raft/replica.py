@@ -237,6 +237,11 @@ class Replica:
         """Restart the election timer after a local stall, which may have delayed heartbeats."""
         self._core.resume()
 
+    def hurry(self) -> None:
+        """Elect without waiting for a timeout, because the leader seems to have crashed."""
+        self._has_work = True
+        self._core.hurry()
+
     def deliver(self, peer: str, message: Message) -> None:
         """Process a Raft message from an authenticated peer. Call `tick` soon afterwards.
 

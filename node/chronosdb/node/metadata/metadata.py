@@ -441,6 +441,11 @@ class Metadata:
         self._must_write.set()
         await self._written.wait()
 
+    def hurry_election(self) -> None:
+        """Look for another Raft leader now, because the present one seems to have crashed."""
+        self._replica.hurry()
+        self._wake.set()
+
     def yield_leadership(self, yields: bool) -> None:
         """Set whether the other voters should replace this Raft leader if a write holds it up."""
         if self._channel is not None:

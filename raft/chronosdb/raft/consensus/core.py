@@ -34,6 +34,10 @@ _PROMOTION_LAG_MAX = 64
 #: After _ABSENT_TIMEOUTS election timeouts without a leader, a candidate skips terms at random.
 _ABSENT_TIMEOUTS = 3
 _SKIPPED_TERMS_MAX = 4096
+#: After a leader's crash, a pre-vote that is not won is repeated within this time.
+_HURRIED_S = 0.1
+#: The vote itself gets this many times as long, because it waits for disks.
+_HURRIED_VOTE = 4
 #: Message types handled here instead of by PySyncObj.
 _EXTENSION_TYPES = frozenset({"pre_vote", "pre_vote_answer", "outdated"})
 
@@ -71,6 +75,8 @@ class Core:
         self._leader_contact_at = clock()
         #: The last time `resume` restarted the election timer.
         self._resumed_at = -inf
+        #: Until this time, the last leader is taken to have crashed.
+        self._hurries_until = -inf
         self._connected: set[str] = set()
         if store.recovered is not None:
             _restore(state, store.recovered, store.snapshots.path)
@@ -167,6 +173,9 @@ class Core:
         for _ in range(_STEPS_MAX):
             before = self._progress()
             self._library.tick(elect=self._should_elect())
+            if self._hurries:  # The library sets its usual timeout for an election.
+                latest_s = self._clock() + _HURRIED_VOTE * self._election_timeout_s()
+                self._library.election_deadline_s = min(self._library.election_deadline_s, latest_s)
             self._update_voters()
             if self._progress() == before:
                 return False
@@ -291,6 +300,7 @@ class Core:
             self._request_terms()
             return False
         self._contact_at = self._leader_contact_at = self._clock()
+        self._hurries_until = -inf
         self._pre_vote.end()
         return True
 
@@ -324,19 +334,28 @@ class Core:
         term = message["term"]
         match message["type"]:
             case "pre_vote":
-                recently = self._clock() - self._leader_contact_at < self._options.election_min_s
-                has_leader = self.is_leader or recently
-                response = pre_vote.answer(
-                    message, self.term, self._last(), leader_is_active=has_leader
-                )
-                granted = response["granted"] and self._may_vote_for(message)
-                self._send(peer, {**response, "granted": granted})
+                self._answer_pre_vote(peer, message)
             case "pre_vote_answer" if term <= self.term:
                 is_won = self._pre_vote.is_won(peer, message, self.voters.names)
                 if is_won and self.votes and self._may_elect(self.term + 1, *self._last()):
                     self._start_election(peer)
             case _:
                 self._enter_term(peer, term)
+
+    def _answer_pre_vote(self, peer: str, request: Message) -> None:
+        has_leader = self._clock() - self._leader_contact_at < self._options.election_min_s
+        if self._hurries:
+            has_leader = self._library.election_deadline_s == -inf  # This node is about to stand.
+        is_active = self.is_leader or has_leader
+        response = pre_vote.answer(request, self.term, self._last(), leader_is_active=is_active)
+        granted = response["granted"] and self._may_vote_for(request)
+        self._send(peer, {**response, "granted": granted})
+        if granted and self._hurries:
+            # All voters hurry at the same moment, and would split the vote. So this one begins no
+            # pre-vote for a while. If two have begun already, the first in the alphabet goes on.
+            self._library.election_deadline_s = self._clock() + self._election_timeout_s()
+            if peer < self._node_id:
+                self._pre_vote.end()
 
     def _enter_term(self, peer: str, term: int) -> None:
         """Advance PySyncObj to `term`, if that is higher than the current term.
@@ -349,6 +368,19 @@ class Core:
             request = {"type": "request_vote", "term": term, **empty}
             self._library.receive(peer, request)
 
+    def hurry(self) -> None:
+        """Begin a pre-vote now, and grant those of others, because the leader seems to have crashed.
+
+        A majority must still agree, so a wrong guess is as harmless as an early timeout.
+        """
+        if self.votes and not (self.is_leader or self._hurries):
+            self._hurries_until = self._clock() + self._options.election_min_s
+            self._library.election_deadline_s = self._clock() - _HURRIED_S
+
+    @property
+    def _hurries(self) -> bool:
+        return self._clock() < self._hurries_until
+
     def resume(self) -> None:
         """Restart the election timer after this process stalled and may have missed messages.
 
@@ -356,7 +388,8 @@ class Core:
         """
         now_s = self._clock()
         sole_voter = self.voters.names == (self._node_id,)
-        if self.is_leader or sole_voter or now_s - self._resumed_at < self._options.election_max_s:
+        is_recent = now_s - self._resumed_at < self._options.election_max_s
+        if self.is_leader or sole_voter or is_recent or self._hurries:
             return
         self._resumed_at = self._leader_contact_at = now_s
         self._library.election_deadline_s = now_s + self._election_timeout_s()
@@ -379,6 +412,8 @@ class Core:
 
     def _election_timeout_s(self) -> float:
         low, high = self._options.election_min_s, self._options.election_max_s
+        if self._hurries:
+            low, high = _HURRIED_S / 2, _HURRIED_S
         return low + (high - low) * self._rng.random()
 
     def _last(self) -> tuple[int, int]:
