@@ -48,6 +48,13 @@ async def test_send_all_completes_a_partial_send_now() -> None:
         assert await _read(client, len(_LARGE)) == _LARGE
 
 
+async def test_limited_bursts_carry_the_same_bytes() -> None:
+    async with connection() as (served, client), trio.open_nursery() as nursery:
+        served.limit_bursts()
+        nursery.start_soon(served.send_all, _LARGE[:1_000_001])
+        assert await _read(client, 1_000_001) == _LARGE[:1_000_001]
+
+
 async def test_data_sent_before_eof_is_received() -> None:
     async with connection() as (served, client):
         await client.send_all(b"bye")
@@ -101,3 +108,10 @@ async def test_stalled_lookups_leave_trios_threads_free(monkeypatch: pytest.Monk
         borrowed = trio.to_thread.current_default_thread_limiter().borrowed_tokens
         answer.set()
     assert borrowed == 0
+
+
+async def test_a_closed_port_is_told_from_other_failures() -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        with pytest.raises(ConnectionRefusedError):
+            await TcpNetwork().open_stream(*unused.getsockname())

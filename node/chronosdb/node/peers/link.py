@@ -5,6 +5,9 @@ any time without coordination; the newest connection replaces older ones.
 
 Large calls take a second, *bulk* connection, so that Raft and heartbeats neither wait behind them nor
 share their retransmissions (guarantee I42). The two connections open and end together.
+
+A link also keeps the facts from which the controller judges nodes and paths: whether the peer's
+port refuses connections, and whether large packets get through.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
 
@@ -36,6 +39,7 @@ from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.peers.tunnel import Tunnel
 from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.node.runtime.network.streams import Dial, Stream
@@ -48,12 +52,25 @@ _DIAL_S: Final = 3.0
 _HANDSHAKE_S: Final = 3.0
 #: The ping interval and timeout. TCP alone is slow to detect a dead host or a healed network.
 _PING_S: Final = 1.0
-_PING_TIMEOUT_S: Final = 3.5
-#: Those of a bulk connection are this many times as long. A full link can starve it for seconds.
-_BULK_PING_FACTOR: Final = 3
+PING_TIMEOUT_S: Final = 3.5
+#: Those of an idle bulk connection. While it carries calls, it is pinged more often.
+_BULK_PING_S: Final = 3.0
+_BULK_PING_TIMEOUT_S: Final = 10.5
+_BUSY_PING_S: Final = 0.25
+#: A bulk connection is *stuck* if a ping gets no answer for this long, while the first connection's
+#: pings do. A peer also answers while a frame is still arriving, so a slow link is not stuck.
+_STUCK_S: Final = 2.0
+#: Its first ping is a *probe*, which fills whole packets even with jumbo frames.
+_PROBE: Final = bytes(10 * 1024)
+_PROBE_S: Final = 1.0
+#: Both limits grow by this many round trips, because a full link can starve one connection.
+_ROUND_TRIPS: Final = 8
+#: After a stall of this process, answers may be waiting to be read.
+_RECHECK_S: Final = 0.05
 #: A larger call takes the bulk connection.
 SMALL_CALL_BYTES: Final = 4096
-_BACKOFF_MIN_S: Final = 0.05
+#: Short, so that a crashed peer's port is soon found closed.
+_BACKOFF_MIN_S: Final = 0.005
 _BACKOFF_MAX_S: Final = 1.0
 #: Within this time, a peer that finds a port closed dials it at least twice.
 REDIAL_S: Final = 2 * _BACKOFF_MAX_S
@@ -77,24 +94,47 @@ class LinkContext:
     on_up: Callable[[str], None]
     on_down: Callable[[str], None]
     on_refused: Callable[[str, Refused], None]
+    #: Called when `Link.is_port_closed` or `Link.drops_large_packets` has changed.
+    on_finding: Callable[[], None]
 
 
-class _Opened(NamedTuple):
+class _Connection:
     """A connection after its handshake."""
 
-    stream: trio.abc.HalfCloseableStream
-    reader: FrameReader
-    keys: Keys
+    def __init__(
+        self, name: str, stream: trio.abc.HalfCloseableStream, reader: FrameReader, keys: Keys
+    ) -> None:
+        self._name = name
+        self.stream = stream
+        self._reader = reader
+        self._opener = Opener(keys.acceptor)
+        self.outgoing = SendQueue(stream, Sealer(keys.dialler))
+        #: When the first ping was sent that no answer has followed.
+        self.asked_s = inf
+        #: When the last answer came, and how long answers have lately taken.
+        self.answered_s = -inf
+        self.round_trip_s = 0.0
 
-    def start(
-        self, nursery: trio.Nursery, on_answer: Callable[[], None], ping_factor: int = 1
-    ) -> SendQueue:
-        """Start the tasks that write to the connection and watch it, and return its queue."""
-        outgoing = SendQueue(self.stream, Sealer(self.keys.dialler))
-        nursery.start_soon(_ping, outgoing, ping_factor * _PING_S)
-        nursery.start_soon(outgoing.pump)
-        nursery.start_soon(_watch, self, ping_factor * _PING_TIMEOUT_S, on_answer)
-        return outgoing
+    def ping(self, padding: bytes = b"") -> None:
+        """Ask the peer for a sign of life."""
+        self.asked_s = min(self.asked_s, trio.current_time())
+        self.outgoing.add(Channel.PING, padding)
+
+    async def watch(self, timeout_s: float, on_answer: Callable[[], None]) -> None:
+        """Read the answers to pings; raise if they time out or any other frame arrives."""
+        while True:
+            with trio.move_on_after(timeout_s) as timeout:
+                channel, body = self._opener.open(await read_frame(self.stream, self._reader))
+                if channel != Channel.PING or body:
+                    raise BadFrame(
+                        "unexpected frame on an outbound connection: expected only pings"
+                    )
+            if timeout.cancelled_caught:
+                raise trio.TooSlowError(f"ping timed out on the {self._name}")
+            self.answered_s = trio.current_time()
+            self.round_trip_s = max(self.answered_s - self.asked_s, self.round_trip_s * 0.75)
+            self.asked_s = inf
+            on_answer()
 
 
 class _NotOpened(Exception):
@@ -121,8 +161,15 @@ class Link:
         #: The same queue, if there is no bulk connection.
         self._bulk: SendQueue | None = None
         self._problem = ""
+        #: Set by each call on the bulk connection.
+        self._has_sent_bulk = Signal()
+        self.created_s = trio.current_time()
         #: When the peer last answered a ping.
         self.answered_s = -inf
+        #: Whether the last attempt to connect was refused by the peer's port, which had been open.
+        self.is_port_closed = False
+        #: Whether the last probe was lost, although small pings got through.
+        self.drops_large_packets = False
         #: The secret that the peer accepted last.
         self._secret = context.me.secret
         #: Leads to where the peer has answered, whatever its name resolves to now.
@@ -142,13 +189,18 @@ class Link:
 
     def send(self, channel: int, body: bytes) -> bool:
         """Queue a frame; return False if it is dropped."""
-        is_bulk = len(body) > SMALL_CALL_BYTES and channel == Channel.CALLS
-        queue = self._bulk if is_bulk else self._outgoing
+        queue = self._outgoing
+        if len(body) > SMALL_CALL_BYTES and channel == Channel.CALLS:
+            queue = self._bulk
+            self._has_sent_bulk.set()
         return queue is not None and queue.add(channel, body)
 
     async def run(self) -> None:
         """Connect, send queued frames and reconnect, until cancelled."""
-        backoff = Backoff(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
+        # Failed attempts back off apart from short connections, or an old outage would delay the
+        # news of a crash.
+        failures = Backoff(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
+        losses = Backoff(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
         while True:
             began_s = trio.current_time()
             self._found = False
@@ -156,16 +208,16 @@ class Link:
             problem = await self._connect()
             if self._addresses[0] == self.address:
                 self._report(problem)
-            if not self._found:
+            share = 0.5 + self._context.random() / 2
+            if self._found:  # Two peers whose connections keep breaking must not hurry each other.
+                failures.reset()
+                if trio.current_time() - began_s > _STABLE_S:
+                    losses.reset()
+                await trio.sleep(losses.next_s() * share)
+            else:
                 self._addresses.rotate()
-            if trio.current_time() - began_s > _STABLE_S:
-                backoff.reset()
-            with trio.move_on_after(backoff.next_s() * (0.5 + self._context.random() / 2)):
-                if (
-                    self._found
-                ):  # Two peers whose connections keep breaking must not hurry each other.
-                    await trio.sleep_forever()
-                await self._has_called.wait()
+                with trio.move_on_after(failures.next_s() * share):
+                    await self._has_called.wait()
 
     def note_inbound(self) -> None:
         """Dial again without a pause, because the peer has connected and so is back."""
@@ -233,7 +285,7 @@ class Link:
             self._secret = secret
             return await self._serve(main, bulk)
 
-    async def _open_bulk(self, streams: AsyncExitStack, secret: bytes) -> _Opened | None:
+    async def _open_bulk(self, streams: AsyncExitStack, secret: bytes) -> _Connection | None:
         """Open the bulk connection, unless the peer is too old or the network allows only one."""
         if self._context.validator.levels[self._peer] < FeatureLevel.V8:
             return None
@@ -249,16 +301,22 @@ class Link:
 
     async def _open(
         self, streams: AsyncExitStack, dial: Dial, secret: bytes, protocol: str
-    ) -> _Opened:
+    ) -> _Connection:
         """Open a connection that `streams` will close. Raises Refused or `_NotOpened`."""
         address = self._addresses[0]
+        is_refused = False
         try:
             with trio.fail_after(_DIAL_S):
                 stream = await dial()
         except trio.TooSlowError:
             raise _NotOpened(f"connecting to {address} timed out") from None
         except OSError as error:
+            is_refused = isinstance(error, ConnectionRefusedError) and self.answered_s > -inf
             raise _NotOpened(f"{address} cannot be reached: {error}") from None
+        finally:
+            if protocol == PROTOCOL and is_refused != self.is_port_closed:
+                self.is_port_closed = is_refused
+                self._context.on_finding()
         streams.push_async_callback(trio.aclose_forcefully, stream)
         reader = FrameReader()
         try:
@@ -268,7 +326,8 @@ class Link:
             raise _NotOpened(f"{address} is not a ChronosDB peer port: {error}") from None
         except (trio.TooSlowError, trio.BrokenResourceError):
             raise _NotOpened(f"{address} did not finish the handshake") from None
-        return _Opened(stream, reader, keys)
+        name = "first connection" if protocol == PROTOCOL else "connection for large messages"
+        return _Connection(name, stream, reader, keys)
 
     async def _handshake(
         self, stream: trio.abc.Stream, reader: FrameReader, secret: bytes, protocol: str
@@ -289,18 +348,24 @@ class Link:
         await stream.send_all(framed(proof))
         return handshake.conclude(await read_frame(stream, reader))
 
-    async def _serve(self, main: _Opened, bulk: _Opened | None) -> str:
+    async def _serve(self, main: _Connection, bulk: _Connection | None) -> str:
         self._found = True
         self._problem = ""
         logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
         try:
             async with trio.open_nursery() as nursery:
-                self._outgoing = main.start(nursery, self._answered)
-                self._bulk = (
-                    bulk.start(nursery, self._answered, _BULK_PING_FACTOR)
-                    if bulk
-                    else self._outgoing
-                )
+                self._outgoing = self._bulk = main.outgoing
+                nursery.start_soon(_keep_pinging, main)
+                nursery.start_soon(main.outgoing.pump)
+                nursery.start_soon(main.watch, PING_TIMEOUT_S, self._answered)
+                if bulk is None:
+                    self._note_probe(is_lost=False)
+                else:
+                    self._bulk = bulk.outgoing
+                    bulk.ping(_PROBE)
+                    nursery.start_soon(self._check_bulk, main, bulk)
+                    nursery.start_soon(bulk.outgoing.pump)
+                    nursery.start_soon(bulk.watch, _BULK_PING_TIMEOUT_S, self._bulk_answered)
                 self._context.on_up(self._peer)
         except* (trio.BrokenResourceError, trio.TooSlowError, BadFrame) as group:
             why = str(group.exceptions[0]) or "the connection broke"
@@ -309,8 +374,46 @@ class Link:
             self._context.on_down(self._peer)
         return f"lost the connection to {self._addresses[0]}: {why}"
 
+    async def _check_bulk(self, main: _Connection, bulk: _Connection) -> None:
+        """Ping the bulk connection after its calls, and raise if it gets stuck.
+
+        If even its probe is stuck, another connection would be too, so only its timeout ends it.
+        """
+        while True:
+            await wait_until(next_tick_s(_BUSY_PING_S))
+            is_probe = bulk.answered_s == -inf
+            if await _is_stuck(bulk, main, _PROBE_S if is_probe else _STUCK_S):
+                if not is_probe:
+                    raise trio.TooSlowError(
+                        "the connection for large messages is silent, while the first one works"
+                    )
+                self._note_probe(is_lost=True)
+            if bulk.outgoing.is_slow and isinstance(bulk.stream, Stream):
+                bulk.stream.limit_bursts()
+            if bulk.asked_s == inf:
+                await wait_until(next_tick_s(_BULK_PING_S), self._has_sent_bulk)
+                bulk.ping()
+            else:
+                main.ping()  # For the comparison.
+
+    def _note_probe(self, *, is_lost: bool) -> None:
+        if is_lost == self.drops_large_packets:
+            return
+        if is_lost:
+            logger.warning(
+                "large packets do not reach peer %s, although small ones do; check the MTU of the"
+                " network, and that it passes ICMP",
+                self._peer,
+            )
+        self.drops_large_packets = is_lost
+        self._context.on_finding()
+
     def _answered(self) -> None:
         self.answered_s = trio.current_time()
+
+    def _bulk_answered(self) -> None:
+        self._answered()
+        self._note_probe(is_lost=False)
 
     def _report(self, problem: str) -> None:
         """Log a connection problem, unless it repeats the previous one."""
@@ -319,21 +422,15 @@ class Link:
             self._problem = problem
 
 
-async def _ping(outgoing: SendQueue, interval_s: float) -> None:
+async def _keep_pinging(connection: _Connection) -> None:
     while True:
-        outgoing.add(Channel.PING, b"")
-        await wait_until(next_tick_s(interval_s))
+        connection.ping()
+        await wait_until(next_tick_s(_PING_S))
 
 
-async def _watch(opened: _Opened, timeout_s: float, on_answer: Callable[[], None]) -> None:
-    """Read ping responses; raise if they time out or any other frame arrives."""
-    stream, reader, keys = opened
-    opener = Opener(keys.acceptor)
-    while True:
-        with trio.move_on_after(timeout_s) as timeout:
-            channel, body = opener.open(await read_frame(stream, reader))
-            if channel != Channel.PING or body:
-                raise BadFrame("unexpected frame on an outbound connection: expected only pings")
-        if timeout.cancelled_caught:
-            raise trio.TooSlowError("ping timed out")
-        on_answer()
+async def _is_stuck(bulk: _Connection, main: _Connection, limit_s: float) -> bool:
+    """Tell whether `bulk` has owed an answer for too long, during which `main` gave answers."""
+    if main.answered_s - bulk.asked_s + _BUSY_PING_S < limit_s + _ROUND_TRIPS * main.round_trip_s:
+        return False
+    await trio.sleep(_RECHECK_S)
+    return bulk.asked_s < main.answered_s

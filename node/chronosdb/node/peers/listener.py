@@ -40,6 +40,7 @@ _HANDSHAKES_MAX: Final = 64
 _IDLE_TIMEOUT_S: Final = 10.0
 #: While data arrives, send a ping this often: the peer's ping may be queued behind a large frame.
 _KEEPALIVE_S: Final = 1.0
+_BULK_KEEPALIVE_S: Final = 0.5
 
 #: The response to a node that sends plaintext to a TLS port.
 TLS_REQUIRED: Final = framed(
@@ -63,6 +64,8 @@ class ListenerContext:
     handlers: dict[int, Handler]
     #: Called for each new authenticated connection, before its first frame is delivered.
     on_connected: Callable[[str], None]
+    #: Called when such a connection has ended.
+    on_closed: Callable[[], None]
     #: See `InboundHandshake` and `Displaced`.
     is_alone: Callable[[], bool]
     on_displaced: Callable[[Displaced], None]
@@ -103,7 +106,7 @@ class Listener:
         try:
             await self._authenticate_and_serve(stream)
         except (BadFrame, trio.BrokenResourceError, trio.TooSlowError) as error:
-            logger.info("closed a peer's connection: %s", error or type(error).__name__)
+            logger.info("closed a peer's connection: %s", str(error) or "it timed out")
         finally:
             await trio.aclose_forcefully(stream)
 
@@ -160,14 +163,19 @@ class Listener:
                 self._context.on_connected(peer)
             try:
                 await self._read(place, stream, reader, keys)
+            except trio.TooSlowError:
+                which = "connection for large messages" if is_bulk else "first connection"
+                logger.info("closed the %s of peer %s, because it is silent", which, peer)
             finally:
                 if self._current.get(place) is scope:
                     del self._current[place]
+                    self._context.on_closed()
 
     async def _read(
         self, place: tuple[str, bool], stream: Stream, reader: FrameReader, keys: Keys
     ) -> None:
-        peer, _ = place
+        peer, is_bulk = place
+        keepalive_s = _BULK_KEEPALIVE_S if is_bulk else _KEEPALIVE_S
         scope = self._current[place]
         opener = Opener(keys.dialler)
         sealer = Sealer(keys.acceptor)
@@ -188,7 +196,7 @@ class Listener:
                     handlers[channel](peer, body)
                 else:
                     raise BadFrame(f"a peer sent a frame on unknown channel {channel}")
-            return not is_pinged and trio.current_time() - pinged_s <= _KEEPALIVE_S
+            return not is_pinged and trio.current_time() - pinged_s <= keepalive_s
 
         is_due = not received(b"")
         with trio.fail_after(_IDLE_TIMEOUT_S) as timeout:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 
 import trio
@@ -15,6 +16,8 @@ from chronosdb.node.peers.membership import PeerInfo, PeerList
 from chronosdb.node.runtime.environment import Listeners, Network
 from chronosdb.node.runtime.network.streams import RelayStream, Stream
 from chronosdb.node.runtime.random_source import RandomSource
+
+logger = logging.getLogger(__name__)
 
 
 class RemovedFromCluster(Exception):
@@ -38,6 +41,10 @@ class Peers:
         self._watchers: list[tuple[Callable[[str], None], Callable[[str], None]]] = []
         self._inbound_watchers: list[Callable[[str], None]] = []
         self._removal_error: RemovedFromCluster | None = None
+        #: The workers that this node's supervisor has seen exit, until they connect again.
+        self._exited: set[str] = set()
+        #: Called when `refusing`, `exited` or `unreached` may have changed.
+        self.on_finding: Callable[[], None] = lambda: None
         self._listener = Listener(
             ListenerContext(
                 me,
@@ -45,6 +52,7 @@ class Peers:
                 random.randbytes,
                 self._handlers,
                 self._on_inbound,
+                self._found,
                 self._is_alone,
                 self._displaced,
             )
@@ -59,6 +67,7 @@ class Peers:
             self._up,
             self._down,
             self._refused,
+            self._found,
         )
         self._me = me
 
@@ -121,6 +130,33 @@ class Peers:
         """Return whether `peer` is connected, and has answered a ping after a time."""
         return self.is_up(peer) and self._links[peer][0].answered_s > since_s
 
+    def is_heard(self, peer: str) -> bool:
+        """Return whether `peer` has a connection to this node."""
+        return peer in self._listener.connected
+
+    def refusing(self) -> list[str]:
+        """List the peers that look crashed: their connections are closed, and their ports refuse."""
+        closed = [peer for peer, (link, _) in self._links.items() if link.is_port_closed]
+        return [peer for peer in closed if not self.is_heard(peer)]
+
+    def exited(self) -> list[str]:
+        """List the workers of this machine that are known to have exited."""
+        return sorted(peer for peer in self._exited if not self.is_heard(peer))
+
+    def note_exit(self, peer: str) -> None:
+        """Note that this node's supervisor has seen another worker exit."""
+        logger.info("the supervisor reports that worker %s has exited", peer)
+        self._exited.add(peer)
+        self._found()
+
+    def unreached(self, since_s: float) -> list[str]:
+        """List the peers that get no large packets, or have answered no ping after a time."""
+        return [
+            peer
+            for peer, (link, _) in self._links.items()
+            if link.drops_large_packets or max(link.answered_s, link.created_s) < since_s
+        ]
+
     def has_capacity(self, peer: str, channel: int = Channel.CALLS) -> bool:
         """Return whether the link to `peer` can take a large frame on a channel."""
         return peer in self._links and self._links[peer][0].has_capacity(channel)
@@ -164,7 +200,11 @@ class Peers:
         for _, on_down in self._watchers:
             on_down(peer)
 
+    def _found(self) -> None:
+        self.on_finding()
+
     def _on_inbound(self, peer: str) -> None:
+        self._exited.discard(peer)
         if peer in self._links:
             self._links[peer][0].note_inbound()
         for on_connected in self._inbound_watchers:

@@ -7,6 +7,7 @@ connections can break.
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import Final
 
 import trio
@@ -21,6 +22,7 @@ BYTES_MAX: Final = 32 * 1024 * 1024
 _BACKPRESSURE_BYTES: Final = 4 * 1024 * 1024
 #: The target size of one write.
 _WRITE_BYTES: Final = 256 * 1024
+_SLOW_WRITE_S: Final = 0.2
 
 
 class SendQueue:
@@ -34,6 +36,12 @@ class SendQueue:
         #: Invariant: the size of the queued frames and of the write under way.
         self._nbytes = 0
         self._filled = Signal()
+        self._writing_since_s = inf
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the write under way has taken long."""
+        return trio.current_time() - self._writing_since_s > _SLOW_WRITE_S
 
     @property
     def has_capacity(self) -> bool:
@@ -61,5 +69,7 @@ class SendQueue:
             while self._waiting and nbytes < _WRITE_BYTES:
                 taken.append(self._waiting.popleft())
                 nbytes += len(taken[-1])
+            self._writing_since_s = trio.current_time()
             await self._stream.send_all(b"".join(taken))
+            self._writing_since_s = inf
             self._nbytes -= nbytes

@@ -104,7 +104,7 @@ class Network(Protocol):
         ...
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        """Connect to an address; raise OSError if the connection fails."""
+        """Connect to an address, or raise OSError: ConnectionRefusedError if its port is closed."""
         ...
 
     async def resolve(self, host: str) -> list[str]:
@@ -179,6 +179,12 @@ async def _open_tcp(address: str, port: int) -> TcpStream:
         stream = TcpStream(await trio.open_tcp_stream(address, port))
     except OverflowError as error:
         raise OSError(f"cannot connect to host {address!r}, port {port}: {error}") from error
+    except OSError as error:
+        # trio wraps the error of each attempt, and here there is one.
+        cause = error.__cause__
+        if isinstance(cause, ExceptionGroup) and cause.subgroup(ConnectionRefusedError):
+            raise ConnectionRefusedError(str(error)) from error
+        raise
     stream.redial = partial(_open_tcp, address, port)
     return stream
 

@@ -262,6 +262,10 @@ class AcceptedStream(Stream):
         return self._transport.remote_host()
 
     @override
+    def limit_bursts(self) -> None:
+        self._transport.limit_bursts()
+
+    @override
     def host_answers(self) -> bool | None:
         return self._transport.host_answers()
 

@@ -11,6 +11,7 @@ import errno
 import ipaddress
 import socket
 import struct
+import sys
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -33,6 +34,9 @@ _MORE_FOLLOWS: int = getattr(socket, "MSG_MORE", 0)
 #: tcpi_state of a connection that neither side has closed.
 _ESTABLISHED = b"\x01"
 _UNSENT_BYTES = 16 * 1024
+#: Linux joins no later data to a write with this flag.
+_END_OF_BURST: int = socket.MSG_EOR if sys.platform == "linux" else 0
+_BURST_BYTES = 16 * 1024
 #: The errors of accept(2) that concern the listener, and not one connection.
 _LISTENER_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EBADF, errno.EINVAL}
@@ -125,6 +129,12 @@ class Stream(trio.abc.HalfCloseableStream):
     def discard_unsent_on_close(self) -> None:
         """Make `aclose` drop the data that the other side has not received."""
 
+    def limit_bursts(self) -> None:
+        """Pass the network smaller bursts than the usual 64 KiB, at the cost of more system calls.
+
+        A traffic shaper drops a whole burst that is larger than its queue, and TCP then crawls.
+        """
+
 
 class RelayStream(Stream):
     """A connection to another node, which serves it as a client's."""
@@ -152,6 +162,7 @@ class TcpStream(Stream):
         self._poller: Poller | None = None
         #: Whether trio may be waiting for the socket. Telling it of a close is costly.
         self._is_known_to_trio = False
+        self._limits_bursts = False
 
     @property
     def raw_socket(self) -> socket.socket:
@@ -216,6 +227,10 @@ class TcpStream(Stream):
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     @override
+    def limit_bursts(self) -> None:
+        self._limits_bursts = True
+
+    @override
     def host_answers(self) -> bool | None:
         if _TCP_INFO_OPTION is None:
             return None
@@ -234,7 +249,10 @@ class TcpStream(Stream):
         try:
             while rest:
                 try:
-                    rest = rest[self._socket.send(rest) :]
+                    if self._limits_bursts:
+                        rest = rest[self._socket.send(rest[:_BURST_BYTES], _END_OF_BURST) :]
+                    else:
+                        rest = rest[self._socket.send(rest) :]
                 except BlockingIOError:
                     await trio.lowlevel.wait_writable(self._fd_for_trio())
         except OSError as error:
