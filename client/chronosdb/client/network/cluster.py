@@ -40,8 +40,10 @@ from chronosdb.wire.errors import (
 R = TypeVar("R", bound=m.Message)
 T = TypeVar("T")
 
-#: The refresh interval while a partition has no leader. Elections take about a second.
+#: The refresh interval while a partition has no leader.
 LEADER_POLL_S: Final = 0.25
+#: A change of leader usually takes milliseconds, so retries then wait this share of their backoff.
+_CHANGE_SHARE: Final = 1 / 8
 #: Check for a leader change if a response takes longer than this.
 SLOW_RESPONSE_S: Final = 1.0
 #: The most requests that `call_each` has in flight at once.
@@ -352,6 +354,8 @@ class Cluster:
             await anyio.sleep(delay_s)
             return
         leaderless = not isinstance(error, Overloaded) or "leader" in error.details
+        if "leader" in error.details and delay_s < self.retry.backoff.cap_s / 2:
+            delay_s *= _CHANGE_SHARE
         with anyio.move_on_after(min(delay_s, LEADER_POLL_S) if leaderless else delay_s):
             await self.leaders.changed.wait()
         if leaderless:

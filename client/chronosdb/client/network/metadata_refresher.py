@@ -15,8 +15,9 @@ from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
-#: The minimum interval between refreshes of a topic.
+#: The minimum interval between refreshes of a topic, and that if a node has announced a change.
 MIN_INTERVAL_S: Final = 0.05
+_ANNOUNCED_INTERVAL_S: Final = 0.01
 #: The number of nodes that must report a topic as missing. A single node may be lagging.
 NOT_FOUND_QUORUM: Final = 2
 #: After this many consecutive refreshes with connections to at most half of the nodes, ask the
@@ -36,9 +37,9 @@ class _Refresh:
         self.notifier = notifier
         #: The number of nodes that reported the topic as missing.
         self.not_found = 0
-        #: Encloses a lookup that began without a notifier. Such a lookup may be waiting for nodes
-        #: that are down, so it is cancelled as soon as there is a notifier to ask.
-        self.blind_search = anyio.CancelScope()
+        #: Encloses a lookup that began without a notifier, or the rest after a lookup. Either is
+        #: cancelled as soon as there is a notifier to ask, since other nodes may be down.
+        self.unannounced = anyio.CancelScope()
 
 
 class MetadataRefresher:
@@ -86,7 +87,7 @@ class MetadataRefresher:
             self._tasks.start_soon(self._run, topic, state)
         elif notifier is not None:
             state.notifier = notifier
-            state.blind_search.cancel()
+            state.unannounced.cancel()
         return state
 
     async def _run(self, topic: str, state: _Refresh) -> None:
@@ -95,14 +96,17 @@ class MetadataRefresher:
         while again:
             notifier, state.notifier = state.notifier, None
             state.not_found = 0
-            state.blind_search = anyio.CancelScope()
-            with state.blind_search if notifier is None else nullcontext():
+            state.unannounced = anyio.CancelScope()
+            with state.unannounced if notifier is None else nullcontext():
                 if not await self._query_nodes(topic, notifier, state) and state.not_found:
                     self._leaders.forget(topic)
-            if state.blind_search.cancelled_caught:
+            if state.unannounced.cancelled_caught:
                 continue
             state.done.set()
-            await anyio.sleep(MIN_INTERVAL_S)
+            await anyio.sleep(_ANNOUNCED_INTERVAL_S)
+            if state.notifier is None:
+                with anyio.CancelScope() as state.unannounced:
+                    await anyio.sleep(MIN_INTERVAL_S - _ANNOUNCED_INTERVAL_S)
             again = state.notifier is not None
         del self._refreshes[topic]
 
