@@ -38,6 +38,7 @@ from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import LogName, LogRange
 
 _REDRIVE_TIMEOUT_S: Final = 120.0
+_REPLACED_RETRY_S: Final = 0.25
 _REDRIVE_RETRY_S: Final = 0.05
 _REOPEN_RETRY_S: Final = 2.0
 #: A relay resumes by itself after this long, in case the backup is interrupted.
@@ -170,8 +171,21 @@ async def _describe(source: BackupSource, topics: Sequence[TopicInfo]) -> dict[L
     for topic in topics:
         with suppress(NotFound):  # `take_cut` checks that the topic really was deleted.
             for log in reversed(_logs([topic])):
-                ranges[log] = await source.describe(log)
+                ranges[log] = await _describe_current(source, topic, log)
     return ranges
+
+
+async def _describe_current(source: BackupSource, topic: TopicInfo, log: LogName) -> LogRange:
+    """Ask a partition's leader for its range, but not one that was replaced before the backup began.
+
+    Such a leader answers until its lease ends, and lacks what its successor has acknowledged.
+    """
+    is_replicated = len(topic.replicas[log.partition]) > 1
+    while True:
+        span = await source.describe(log)
+        if not is_replicated or span.end.epoch >= topic.epochs[log.partition]:
+            return span
+        await trio.sleep(_REPLACED_RETRY_S)
 
 
 def _logs(topics: Collection[TopicInfo]) -> list[LogName]:
