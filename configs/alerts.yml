@@ -87,6 +87,13 @@ groups:
           severity: warning
         annotations:
           summary: "A node's disk is far slower than those of its peers. Run `chronos cluster status` for details."
+      - alert: ChronosDBPathBroken
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="path_broken"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Two running nodes cannot exchange all of their messages. Run `chronos cluster status` for details."
       - alert: ChronosDBNodeUnsteady
         expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="node_unsteady"}) > 0
         for: 1m

@@ -21,9 +21,6 @@ from tests.simulation.supervisor import Supervisor
 from tests.simulation.swarm import PEER_FAULT
 from tests.simulation.world import World
 
-#: Issue 145: random runs do not check `Limits.wait_s` until the product keeps it.
-CHECKS_WAITS = False
-
 #: Long enough for a leader that has given way to get its partition back.
 _FAULT_S: Final = 12.0
 _PACKET_BYTES: Final = 1400
@@ -85,7 +82,7 @@ class PeerFaults:
             return
         cost = await self.measure(kind, self._victim)
         world.trace.say(kind, cost)
-        if CHECKS_WAITS and cost.wait_s > LIMITS[kind].wait_s:
+        if cost.wait_s > LIMITS[kind].wait_s:
             world.violation(f"I16: a publish waited {cost.wait_s:.2f} s: {kind}")
         if cost.most_elections > LIMITS[kind].elections:
             world.violation(f"I42: a partition had {cost.most_elections} elections: {kind}")

@@ -22,23 +22,13 @@ from tests.support.seeded_trio import schedule_by
 
 pytestmark = pytest.mark.long
 
-#: The faults whose waits the product does not keep yet.
-TOO_SLOW = (
-    "large packets lost",
-    "second connection silent",
-    "killed for 50 ms",
-    "killed for 1 s",
-    "killed for 5 s",
-)
-
 #: Each node leads one partition. The victim is the Raft leader too, or is not.
 VICTIMS = ("controller", "other")
 
 
-def cases(kinds, too_slow=()):
-    xfail = pytest.mark.xfail(strict=False, reason="issue 145")
+def cases(kinds):
     return [
-        pytest.param(kind, victim, marks=[xfail] * (kind in too_slow))
+        (kind, victim)
         for kind in kinds
         for victim in (VICTIMS[:1] if kind in SLOWNESS else VICTIMS)
     ]
@@ -86,7 +76,7 @@ def test_no_two_nodes_may_deliver_from_one_partition(kind: str, victim: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("kind", "victim"), cases([kind for kind in LIMITS if LIMITS[kind].wait_s < inf], TOO_SLOW)
+    ("kind", "victim"), cases([kind for kind in LIMITS if LIMITS[kind].wait_s < inf])
 )
 def test_publishes_are_acknowledged_in_time(kind: str, victim: str) -> None:
     cost, _ = outcome(kind, victim)

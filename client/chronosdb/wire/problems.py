@@ -31,6 +31,7 @@ class ProblemKind(Enum):
     CERTIFICATE_INVALID = "critical", "0m", "A node's TLS certificate is expired or not yet valid."
     NODE_DOWN = "warning", "5m", "A node is unreachable or fenced."
     DISK_SLOW = "warning", "1m", "A node's disk is far slower than those of its peers."
+    PATH_BROKEN = "warning", "1m", "Two running nodes cannot exchange all of their messages."
     NODE_UNSTEADY = "warning", "1m", "A node keeps failing, so its partitions stay with others."
     NODE_LATE = (
         "warning",

@@ -97,10 +97,17 @@ class Controlled(Machine):
         calls = cluster.calls
         controller = Controller(env, self.name, metadata, calls, OPTIONS)
         controller.hold(self.replica_manager)
+        controller.hears = cluster.peers.is_heard
         calls.serve("fence", self.replica_manager.serve_fence)
         calls.serve("handover", self.replica_manager.serve_handover)
         heartbeats = HeartbeatSender(
-            env, self.name, metadata=metadata, calls=calls, controller=controller, options=OPTIONS
+            env,
+            self.name,
+            metadata=metadata,
+            calls=calls,
+            peers=cluster.peers,
+            controller=controller,
+            options=OPTIONS,
         )
         self.envs.append(env)
         self.controllers.append(controller)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -83,9 +84,10 @@ def _heartbeats(calls: Calls, machine: Machine | None = None) -> HeartbeatSender
     metadata: Any = Metadata(machine or Machine())
     asked: Any = calls
     unused: Any = None
+    peers: Any = SimpleNamespace(refusing=list, exited=list, unreached=lambda _since_s: [])
     env = Environment(clock=Clock(WallClock(0)))
     return HeartbeatSender(
-        env, "a", metadata=metadata, calls=asked, controller=unused, options=OPTIONS
+        env, "a", metadata=metadata, calls=asked, peers=peers, controller=unused, options=OPTIONS
     )
 
 

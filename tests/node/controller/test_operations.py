@@ -80,6 +80,7 @@ async def test_status_shows_a_dead_node_as_fenced(nodes) -> None:
     with trio.fail_after(30):
         while (await state(nodes.any)).cluster.nodes[2].state != "fenced":  # noqa: ASYNC110
             await trio.sleep(0.1)
+    await trio.sleep(2)  # The successor serves when the dead node's lease has ended.
     found = (await state(nodes.any)).cluster
     assert [node.reached for node in found.nodes] == [True, True, False]
     assert found.nodes[2].led == 0

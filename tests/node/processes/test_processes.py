@@ -117,6 +117,7 @@ async def kill_and_go_on(two: Workers, db: Client, victim: str, first: int) -> N
                 served += 1
             assert served > 0
     assert "lost its lease" not in two.log_text()
+    assert f"the supervisor reports that worker {victim} has exited" in two.log_text()
     after = two.pids()
     assert {name for name in NAMES if after[name] != before[name]} == {victim}
 

@@ -289,7 +289,7 @@ async def test_rejected_publishes_and_progress_commits_are_retried(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
 
-    def nothing(*_: object) -> Partition:
+    def nothing(*_: object, **_options) -> Partition:
         raise Overloaded("busy")
 
     async def no_change(*_: object) -> Result:

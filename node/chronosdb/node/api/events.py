@@ -55,7 +55,7 @@ def serve(router: Router) -> None:
 async def _publish(partition: Partition, request: ForwardPublish) -> m.Published:
     batch = single_event(request.batch) or EventBatch(request.batch)
     placement: Placement = await await_callback_in_time(
-        partial(partition.publish, batch, acks=request.acks)
+        partial(partition.publish, batch, acks=request.acks), len(request.batch)
     )
     return encode_placement(placement)
 

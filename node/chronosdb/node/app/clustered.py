@@ -104,7 +104,8 @@ class ClusterMode:
         self._me = me = cluster.bootstrap_record.node_id
         self.cluster_id = cluster.bootstrap_record.cluster_id
         calls = cluster.calls
-        options = _controller_options(config)
+        peers = cluster.peers
+        options = _controller_options(config, of_workers=cluster.of_workers)
         data_dir = DataDir(config.data_dir)
         fences = Fences(env.disk, join(directory, "fences"))
         watermarks = Watermarks(env.disk, data_dir.watermarks)
@@ -117,7 +118,7 @@ class ClusterMode:
         start_journal(keeper, opener, self._finalizer)
         self.controller = Controller(env, me, metadata, calls, options)
         self.heartbeats = HeartbeatSender(
-            env, me, metadata=metadata, calls=calls, controller=self.controller, options=options
+            env, me, peers, self.controller, metadata=metadata, calls=calls, options=options
         )
         self._probe = DiskProbe(env, self._guard.rewrite_mark, options.lease_s)
         self.fanout = Fanout(me, lambda: metadata.view, calls)
@@ -127,7 +128,7 @@ class ClusterMode:
             me,
             loop=opener.loop,
             calls=calls,
-            peers=cluster.peers,
+            peers=peers,
             fences=fences,
             watermarks=watermarks,
             propose=self._propose,
@@ -162,6 +163,7 @@ class ClusterMode:
         self.replica_manager.has_stopped = self.controller.has_stopped
         self.controller.hold(self.replica_manager)
         self.controller.reaches = self._cluster.peers.is_up
+        self.controller.hears = self._cluster.peers.is_heard
 
     @classmethod
     async def open(
@@ -531,11 +533,12 @@ def _note_loss(fences: Fences, logs: Collection[str], why: str) -> None:
     fences.mark_incomplete(*logs)
 
 
-def _controller_options(config: Config) -> ControllerOptions:
+def _controller_options(config: Config, *, of_workers: bool) -> ControllerOptions:
     return ControllerOptions(
         heartbeat_interval_ms=config.heartbeat_interval_ms,
         lease_ms=config.lease_ms,
         max_clock_skew_ms=config.max_clock_skew_ms,
         voters=config.voters,
         auto_rebalance=config.auto_rebalance,
+        can_fail_over=not of_workers,
     )

@@ -182,10 +182,13 @@ class Broker:
         self.topic(request.name)
         return m.Done(NO_REQUEST)
 
-    def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
+    def partition(
+        self, topic: str, index: int, expected_count: int = 0, *, to_publish: bool = False
+    ) -> Partition:
         """Return a partition led by this node.
 
         `expected_count` is the partition count that the client routed with; 0 skips that check.
+        `to_publish` promises that the caller only adds events, which is safe sooner after a crash.
 
         Raises:
             NotFound: no such topic or partition, or a wrong count (the details give the right one).
@@ -203,6 +206,8 @@ class Broker:
                 | ({"was_split": True} if was_split else {}),
             )
         partition = self._partition_manager.leading(info, index)
+        if partition is None and to_publish:
+            partition = self._partition_manager.accepting(info, index)
         if partition is not None and partition.ancestry.partitions == info.partitions:
             return partition
         if partition is not None or (info.is_sealing and index >= info.partitions):

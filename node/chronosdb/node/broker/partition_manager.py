@@ -54,6 +54,10 @@ class PartitionManager(Protocol):
         """Return the partition if this node leads it and it is serving."""
         ...
 
+    def accepting(self, _info: TopicInfo, _index: int, /) -> Partition | None:
+        """Return a partition that takes publishes here, even if it serves nothing else yet."""
+        return None
+
     def following(self, info: TopicInfo, index: int, /) -> FollowerReads | None:
         """Return read access to the partition if this node is one of its followers."""
         ...

@@ -121,6 +121,11 @@ class ReplicatedPartitions(PartitionManager):
         state = self._states.get((info.id, index))
         return None if state is None else self._replica_manager.leading(state.identity)
 
+    @override
+    def accepting(self, info: TopicInfo, index: int) -> Partition | None:
+        state = self._states.get((info.id, index))
+        return None if state is None else self._replica_manager.accepting(state.identity)
+
     def _serves(self, topic_id: int, index: int) -> bool:
         state = self._states.get((topic_id, index))
         return state is not None and self._replica_manager.leading(state.identity) is not None
@@ -155,6 +160,8 @@ class ReplicatedPartitions(PartitionManager):
         # Without a lease, the metadata may be stale: it cannot change without a majority.
         if not self._replica_manager.has_lease:
             why = f"node {self._node_id} has no lease from a majority of the cluster"
+        elif self.accepting(info, index) is not None:
+            why = f"node {leader} was elected, and waits for the former leader's lease to end"
         elif leader == self._node_id:
             why = f"node {leader} was elected, and is not serving it yet"
             if (percent := self._replica_manager.rebuilt_percent(info.id, index)) is not None:

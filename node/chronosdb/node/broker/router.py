@@ -68,7 +68,13 @@ LOANS: Final = Traffic(32)
 
 #: The only requests for a partition that a node below feature level 1 accepts from its peers.
 _BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})
-_TIMEOUTS: Final = trio.lowlevel.RunVar[Timeouts | None]("partition timeouts")
+#: The requests that only add events; see `Broker.partition`.
+_PUBLISHES: Final = frozenset({m.Publish, f.ForwardPublish})
+#: A timeout grows by a second for this many bytes of events, so that a slow link can carry them. A
+#: connection on which nothing flows is closed sooner, and that fails its requests.
+_SLOW_BYTES_PER_S: Final = 256 * 1024
+#: The timeouts of waits for local partitions, by those extra seconds.
+_TIMEOUTS: Final = trio.lowlevel.RunVar[dict[int, Timeouts] | None]("partition timeouts")
 
 
 class Routable(Protocol[R_co]):
@@ -95,7 +101,9 @@ class Topics(Protocol):
         """Return a topic. Raises NotFound."""
         ...
 
-    def partition(self, topic: str, index: int, expected_count: int = 0) -> Partition:
+    def partition(
+        self, topic: str, index: int, expected_count: int = 0, *, to_publish: bool = False
+    ) -> Partition:
         """Return a partition that this node leads; see `Broker.partition` for the errors."""
         ...
 
@@ -138,9 +146,10 @@ class Router:
 
         `response` is the class of its result, if that is not the one that the request declares.
         """
+        to_publish = kind in _PUBLISHES
 
         async def from_peer(_peer: str, request: Any) -> m.Message:
-            find = partial(self._topics.partition, *_address(request))
+            find = partial(self._topics.partition, *_address(request), to_publish=to_publish)
             return await handler(await self._topics.lookup(find), request)
 
         self._routes[kind] = _Route(handler, traffic, response or kind.response)
@@ -160,7 +169,7 @@ class Router:
         address = _address(request)
         await self._topics.ensure_open(request.topic, request.partition)
         partition = (
-            await self._topics.lookup(partial(self.here, *address))
+            await self._topics.lookup(partial(self.here, *address, type(request) in _PUBLISHES))
             if forward
             else self._topics.partition(*address)
         )
@@ -195,7 +204,9 @@ class Router:
             slots = self._slots[key] = FairSlots(traffic.limit)
         topic = getattr(message, "topic", "")
         lane = node, topic
-        send = partial(self._fanout.request, within_ms=traffic.timeout_ms, bundled=traffic.bundled)
+        extra_s = len(getattr(message, "batch", b"")) // _SLOW_BYTES_PER_S
+        within_ms = traffic.timeout_ms + 1000 * extra_s
+        send = partial(self._fanout.request, within_ms=within_ms, bundled=traffic.bundled)
         await trio.lowlevel.checkpoint_if_cancelled()
         if slots.take(lane):  # Without a queue, the request needs no second timeout.
             try:
@@ -204,7 +215,7 @@ class Router:
                 slots.release(lane)
         if traffic is CLIENT:
             self._hold.note_queued(topic, slots.backlog(lane))
-        with trio.move_on_after(traffic.timeout_ms / 1000 if traffic.times_queue else inf):
+        with trio.move_on_after(within_ms / 1000 if traffic.times_queue else inf):
             await slots.wait(lane)
             try:
                 result = await send(node, message, response)
@@ -225,7 +236,9 @@ class Router:
         leaders = self._topics.topic(topic).leaders
         return set(leaders) - {""} if self._fanout.has_peers else {self._fanout.me}
 
-    def here(self, topic: str, index: int, expected_count: int = 0) -> Partition | None:
+    def here(
+        self, topic: str, index: int, expected_count: int = 0, to_publish: bool = False
+    ) -> Partition | None:
         """Return the partition if this node leads it, or None if another node does.
 
         Raises:
@@ -233,7 +246,7 @@ class Router:
             Overloaded: the partition has no leader.
         """
         try:
-            return self._topics.partition(topic, index, expected_count)
+            return self._topics.partition(topic, index, expected_count, to_publish=to_publish)
         except NotLeader:
             return None
 
@@ -264,7 +277,8 @@ class Router:
 
         This is for events that the node itself creates. Raises ChronosError on failure.
         """
-        return await await_callback_in_time(partial(self.publish_here, partition, batch))
+        submit = partial(self.publish_here, partition, batch)
+        return await await_callback_in_time(submit, len(batch.blob))
 
     async def change(
         self, topic: str, index: int, message_id: bytes, due_ms: int | None, partitions: int = 0
@@ -301,16 +315,22 @@ def _address(request: Routable[Any]) -> tuple[str, int, int]:
     return request.topic, request.partition, getattr(request, "partitions", 0)
 
 
-async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
+async def await_callback_in_time(
+    submit: Callable[[Callable[[T | ChronosError], None]], None], nbytes: int = 0
+) -> T:
     """Call `submit` with a callback, and wait for the result passed to that callback.
 
     The wait has a timeout, because a partition with too few in-sync replicas may never respond.
+    It is longer if `nbytes` of events must be replicated.
 
     Raises:
         Timeout: the request may still complete later.
     """
-    if (timeouts := _TIMEOUTS.get(None)) is None:
-        _TIMEOUTS.set(timeouts := Timeouts(RESPONSE_TIMEOUT_MS / 1000))
+    if (known := _TIMEOUTS.get(None)) is None:
+        _TIMEOUTS.set(known := {})
+    extra_s = nbytes // _SLOW_BYTES_PER_S
+    if (timeouts := known.get(extra_s)) is None:
+        timeouts = known[extra_s] = Timeouts(RESPONSE_TIMEOUT_MS / 1000 + extra_s)
     if not (outcomes := await timeouts.wait(submit)):
         raise timeout_error()
     if isinstance(outcomes[0], ChronosError):

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 import trio
 
 from chronosdb.node.controller.changes import submit_all
+from chronosdb.node.controller.crashes import OldLeases, look_crashed
 from chronosdb.node.controller.election_rules import (
     Key,
     PartitionLeadership,
@@ -48,7 +49,7 @@ from chronosdb.node.replication.messages import (
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import NodeState, SetNodeState
+from chronosdb.raft import FeatureLevel, NodeState, SetNodeState
 from chronosdb.raft.machine.by_machine import MachineOf
 
 logger = logging.getLogger(__name__)
@@ -113,7 +114,8 @@ class Controller:
         self._detector = FailureDetector(options.fence_s, trio.current_time())
         self._disks = SlowDisks(options.fence_s, self._machine_of)
         self._history = FailureHistory(options.settled_ms / 1000)
-        #: When each node's disk last recovered.
+        self._old_leases = OldLeases(options.lease_s, trio.current_time())
+        #: When each node's disk last recovered, or the node last looked crashed.
         self._recovered_s: dict[str, float] = {}
         # Late binding: `reaches` is assigned after construction.
         self.elections = Elections(me, metadata, calls, lambda node: self.reaches(node))  # noqa: PLW0108
@@ -129,6 +131,8 @@ class Controller:
         self._refused: dict[Key, int] = {}
         #: Returns whether a node is connected, even if it sends no heartbeats.
         self.reaches: Callable[[str], bool] = lambda _node: False
+        #: Returns whether a node has a connection to this one.
+        self.hears: Callable[[str], bool] = lambda _node: False
         #: The incarnation of each node that has said that it leaves, until a later one is alive.
         self._stopped: dict[str, int] = {}
         self._wake = Signal()
@@ -162,9 +166,46 @@ class Controller:
         now_s = trio.current_time()
         slow = self._disks.slow(now_s)
         unsteady = frozenset(self.unsteady())
+        crashed = self._find_crashes()
+        crashed |= {
+            name
+            for name in self._suspects()
+            if name in view.nodes and view.nodes[name].state is NodeState.FENCED
+        }
         return assess_eligibility(
-            view, self._detector, self._skewed, now_s, slow=slow, unsteady=unsteady
+            view,
+            self._detector,
+            self._skewed,
+            now_s,
+            slow=slow,
+            unsteady=unsteady,
+            crashed=crashed,
+            old_leases_s=self._old_leases.ends_s(now_s),
         )
+
+    def _find_crashes(self) -> set[str]:
+        """Return the nodes that look crashed and are not fenced yet, and note their leases.
+
+        An older version would not wait for such a lease, so this needs feature level 9.
+        """
+        view = self._metadata.view
+        if not self._options.can_fail_over or view.feature_level < FeatureLevel.V9:
+            return set()
+        now_s = trio.current_time()
+        self._old_leases.follow(view.nodes, self._stopped, now_s)
+        crashed = [
+            node
+            for name in sorted(self._suspects().difference(self._stopped))
+            if (node := view.nodes.get(name)) and node.state is NodeState.ALIVE
+        ]
+        self._old_leases.add(crashed, now_s)
+        self._recovered_s.update((node.node, now_s) for node in crashed)
+        return {node.node for node in crashed}
+
+    def _suspects(self) -> set[str]:
+        heartbeats = self._detector.current(trio.current_time())
+        suspects = look_crashed(heartbeats, self._metadata.view.voters)
+        return {node for node in suspects if node != self._me and not self.hears(node)}
 
     def unsteady(self) -> dict[str, tuple[int, float]]:
         """Return the nodes that keep failing: each one's failures, and its seconds left to wait."""
@@ -223,6 +264,12 @@ class Controller:
         self._detector.record_heartbeat(node, heartbeat, now_s)
         if heartbeat.leaves:
             self._stopped[node] = heartbeat.incarnation
+        if not heartbeat.has_lease:
+            self._old_leases.end(node)
+        if (heartbeat.refusing or heartbeat.exited) and (crashed := self._find_crashes()):
+            self._wake.set()
+            if self._metadata.leader in crashed:
+                self._metadata.hurry_election()
         if self._disks.record(node, heartbeat.disk_ms, now_s):
             self._disk_changed(node, heartbeat.disk_ms, now_s)
         wall_ms = self._env.clock.system_ms()
@@ -292,6 +339,8 @@ class Controller:
             while True:
                 await self._run_round()
                 due_s = next_tick_s(_ROUND_S) if self._leads else inf
+                if self._leads and not self.is_active and self._find_crashes():
+                    due_s = next_tick_s(_GATHER_S)  # Nothing signals that a new leader is ready.
                 await wait_until(due_s, self._wake)
                 if (now_s := trio.current_time()) < due_s:
                     await wait_until(min(due_s, now_s + _GATHER_S))
@@ -313,6 +362,7 @@ class Controller:
             changed = self._metadata.changed
             nodes = self._metadata.view.nodes
             self._history.follow(nodes, self._was_serving, trio.current_time())
+            self._find_crashes()
             for name, incarnation in list(self._stopped.items()):
                 node = nodes.get(name)
                 if node and node.incarnation > incarnation and node.state is not NodeState.FENCED:
@@ -416,15 +466,20 @@ class Controller:
             for nodes, state in states
             for node in nodes
         ]
+        crashed = self._find_crashes()
         for command in commands:
             silent_s = self._detector.heartbeat_age_s(command.node, trio.current_time())
             logger.info(
-                "state change: node %s is %s; last heartbeat %.1f s ago",
+                "state change: node %s is %s; last heartbeat %.1f s ago%s",
                 command.node,
                 command.state,
                 silent_s,
+                ", and its process seems to have ended" if command.node in crashed else "",
             )
+        self._old_leases.explained = {node.node for node in eligibility.lost}.difference(crashed)
         await submit_all(self._metadata, commands)
+        self._find_crashes()
+        self._old_leases.explained = ()
 
     def _forget_refusals(self) -> None:
         """Forget a leader's request to be replaced once its partition has a newer epoch.

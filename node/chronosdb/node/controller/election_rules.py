@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from chronosdb.node.controller.failure_detector import FailureDetector, LeaderEligibility
@@ -163,7 +164,9 @@ def election_result(
         (node for node in leadership.isr if node in eligibility.electable),
         key=_preference(leadership, eligibility),
     )
-    leader = winner(leadership.isr, positions, fit, eligibility.machine_of)
+    able = [one for one in fit if eligibility.can_commit(one, leadership.isr, leadership.replicas)]
+    choose = partial(winner, leadership.isr, positions, machine_of=eligibility.machine_of)
+    leader = choose(able) or choose(fit)
     return None if leader is None else leader_change(leadership, leader)
 
 

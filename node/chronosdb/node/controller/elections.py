@@ -10,7 +10,8 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from math import inf
+from functools import partial
+from math import ceil, inf
 from typing import Final, TypeAlias
 
 import trio
@@ -67,12 +68,14 @@ class Fencing:
         self.here: Callable[[FenceRequest], Awaitable[FenceResponse]] | None = None
 
     async def positions(
-        self, leaderships: Iterable[PartitionLeadership], nodes: Collection[str]
+        self, leaderships: Iterable[PartitionLeadership], nodes: Collection[str], lease_end_s: float
     ) -> ReplicaPositions:
         """Ask the in-sync replicas on `nodes` where their logs end, and return the responses.
 
-        The request also fences each replica: it stops accepting records from the old leader.
+        The request also fences each replica: it stops accepting records from the old leader, whose
+        lease may last until `lease_end_s`.
         """
+        lease_ms = ceil(1000 * max(0.0, lease_end_s - trio.current_time()))
         wants: dict[str, list[tuple[int, int, int]]] = defaultdict(list)
         for leadership in leaderships:
             for node in leadership.isr:
@@ -82,8 +85,8 @@ class Fencing:
         async with trio.open_nursery() as nursery:
             for node, rows in wants.items():
                 for start in range(0, len(rows), FENCES_MAX):
-                    part = rows[start : start + FENCES_MAX]
-                    nursery.start_soon(self._send_request, node, FenceRequest(part), found)
+                    request = FenceRequest(rows[start : start + FENCES_MAX], lease_ms)
+                    nursery.start_soon(self._send_request, node, request, found)
         return found
 
     async def _send_request(self, node: str, fence: FenceRequest, found: ReplicaPositions) -> None:
@@ -151,7 +154,8 @@ class Elections:
         replicas, and those on slow disks, are asked only if that does not decide the election.
         """
         well = replace(eligibility, electable=eligibility.electable - eligibility.slow)
-        positions = await self.fencing.positions(leaderships, well.electable)
+        ask = partial(self.fencing.positions, lease_end_s=eligibility.old_leases_end_s)
+        positions = await ask(leaderships, well.electable)
         outcomes = {
             leadership: election_result(leadership, positions[leadership.key], well)
             for leadership in leaderships
@@ -159,7 +163,7 @@ class Elections:
         open_ = [leadership for leadership, outcome in outcomes.items() if outcome is None]
         if open_:
             others = {node for leadership in open_ for node in leadership.isr} - well.electable
-            for key, more in (await self.fencing.positions(open_, others)).items():
+            for key, more in (await ask(open_, others)).items():
                 positions[key] |= more
             outcomes |= {
                 leadership: election_result(leadership, positions[leadership.key], well)
@@ -263,12 +267,12 @@ class LeadershipTransfers:
         return trio.current_time() < max(again_s, next_s)
 
     async def prepare(
-        self, leaderships: Sequence[PartitionLeadership], slow: Collection[str] = ()
+        self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> list[PartitionLeadership]:
         """Ask each partition's leader to pause writes while its successor catches up.
 
-        A leader on a `slow` disk could not finish its writes, and steps down instead. Return the
-        partitions whose leadership can now be transferred.
+        A leader with a slow disk or without a quorum could not finish its writes, and steps down
+        instead. Return the partitions whose leadership can now be transferred.
         """
         ready: list[PartitionLeadership] = []
         since_s = trio.current_time() - _PAUSE_S
@@ -276,9 +280,10 @@ class LeadershipTransfers:
         async with trio.open_nursery() as nursery:
             for leadership in leaderships:
                 if not self.is_backing_off(leadership):
-                    nursery.start_soon(
-                        self._send_request, leadership, leadership.leader in slow, ready
+                    force = leadership.leader in eligibility.slow or not eligibility.can_commit(
+                        leadership.leader, leadership.isr, leadership.replicas
                     )
+                    nursery.start_soon(self._send_request, leadership, force, ready)
         return ready
 
     async def _send_request(

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 from statistics import median_low
+from types import MappingProxyType
 
 from chronosdb.node.controller.messages import ClockReading, Heartbeat
+from chronosdb.node.replication.quorum import has_quorum
 from chronosdb.raft import ClusterView, NodeInfo, NodeState
 from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, by_machine
 
@@ -126,13 +129,18 @@ class FailureDetector:
             return float("-inf")
         return last.at_s
 
+    def current(self, now_s: float) -> dict[str, Heartbeat]:
+        """Return the last heartbeat of each node that has not timed out."""
+        return {
+            node: last.heartbeat
+            for node, last in self._heartbeats.items()
+            if not self.has_timed_out(node, now_s)
+        }
+
     def readings(self, now_s: float) -> dict[str, ClockReading]:
         """Return the measured clock offset of each node whose heartbeats have not timed out."""
-        return {
-            node: last.heartbeat.reading
-            for node, last in self._heartbeats.items()
-            if last.heartbeat.reading is not None and not self.has_timed_out(node, now_s)
-        }
+        current = self.current(now_s).items()
+        return {node: one.reading for node, one in current if one.reading is not None}
 
 
 def _order(heartbeat: Heartbeat) -> tuple[int, bool]:
@@ -188,11 +196,25 @@ class LeaderEligibility:
     machine_of: MachineOf = field(default_factory=dict)
     #: Nodes that have sent no heartbeat since their start. A node opens its replicas first.
     unheard: frozenset[str] = frozenset()
+    #: For each electable node with a broken path, the electable nodes at the other end.
+    unreached: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    #: Until this time, a node that was fenced may still have its lease.
+    old_leases_end_s: float = -inf
 
     @property
     def preferred(self) -> frozenset[str]:
         """The nodes that should lead wherever one of them can."""
         return self.assignable - self.unsteady
+
+    def can_commit(self, node: str, *groups: Collection[str]) -> bool:
+        """Return False if broken paths keep `node` from a quorum of each of some groups of nodes.
+
+        For a partition, pass its replicas as well as its ISR, which a leader can grow.
+        """
+        if node not in self.unreached:
+            return True
+        reached = self.electable - self.unreached[node]
+        return any(has_quorum(group, reached) for group in groups)
 
 
 def assess_eligibility(
@@ -203,8 +225,14 @@ def assess_eligibility(
     *,
     slow: frozenset[str] = frozenset(),
     unsteady: frozenset[str] = frozenset(),
+    crashed: Collection[str] = (),
+    old_leases_s: Mapping[str, float] = MappingProxyType({}),
 ) -> LeaderEligibility:
-    """Decide which nodes may lead partitions, from their state, heartbeats and clock skew."""
+    """Decide which nodes may lead partitions, from their state, heartbeats and clock skew.
+
+    A `crashed` node is only reported as lost. It must be fenced in the metadata before it is
+    replaced, so that every later controller knows of its lease.
+    """
     nodes = [node for node in view.nodes.values() if not node.has_left]
     healthy = {
         node.node
@@ -229,17 +257,36 @@ def assess_eligibility(
         for node in nodes
         if node.node in electable and node.state is NodeState.ALIVE and not _resigns(detector, node)
     }
+    heartbeats = detector.current(now_s)
+    staying = healthy.difference(crashed)
+    # A node that renewed its old lease would not have to catch up on the metadata first.
+    leased = (node for node, heartbeat in heartbeats.items() if heartbeat.has_lease)
+    returning = reporting.difference(leased, old_leases_s, crashed)
     return LeaderEligibility(
         electable=frozenset(electable),
         assignable=frozenset(assignable) - slow,
-        lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in healthy),
-        back=tuple(n for n in nodes if n.state is NodeState.FENCED and n.node in reporting),
+        lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in staying),
+        back=tuple(n for n in nodes if n.state is NodeState.FENCED and n.node in returning),
         found=tuple(n for n in nodes if n.state is NodeState.LOST and n.node in reporting),
         slow=slow,
         unsteady=unsteady,
         machine_of=view.machine_of(),
         unheard=frozenset(n.node for n in nodes if not _has_heartbeat(detector, n)),
+        unreached=_broken_paths(heartbeats, electable),
+        old_leases_end_s=max(old_leases_s.values(), default=-inf),
     )
+
+
+def _broken_paths(
+    heartbeats: Mapping[str, Heartbeat], nodes: set[str]
+) -> dict[str, frozenset[str]]:
+    """Find the paths between `nodes` that either end reports as broken."""
+    ends: dict[str, frozenset[str]] = {}
+    for node in nodes.intersection(heartbeats):
+        for peer in nodes.intersection(heartbeats[node].unreached):
+            ends[node] = ends.get(node, frozenset()) | {peer}
+            ends[peer] = ends.get(peer, frozenset()) | {node}
+    return ends
 
 
 def _has_heartbeat(detector: FailureDetector, node: NodeInfo) -> bool:

@@ -19,12 +19,14 @@ from chronosdb.node.controller.messages import (
 )
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers.link import PING_TIMEOUT_S
+from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.messages import BadMessage, decode, encode
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import NodeState, RegisterIncarnation
+from chronosdb.raft import FeatureLevel, NodeState, RegisterIncarnation
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
@@ -73,16 +75,18 @@ class HeartbeatSender:
         self,
         env: Environment,
         me: str,
+        peers: Peers,
+        controller: Controller,
         *,
         metadata: Metadata,
         calls: RpcEndpoint,
-        controller: Controller,
         options: ControllerOptions,
     ) -> None:
         self._env = env
         self._me = me
         self._metadata = metadata
         self._calls = calls
+        self._peers = peers
         self._controller = controller
         self._options = options
         self._incarnation = 0
@@ -115,6 +119,7 @@ class HeartbeatSender:
         self.has_slow_disk = False
         #: Called when a voter asks for measurements of this node's disk.
         self.on_probe: Callable[[], None] = lambda: None
+        peers.on_finding = self._report_finding
 
     @property
     def held(self) -> bool:
@@ -200,6 +205,18 @@ class HeartbeatSender:
                 stalled_s = max(0.0, trio.current_time() - due_s)
                 for node in self._requested_s:
                     self._requested_s[node] += stalled_s
+
+    def _report_finding(self) -> None:
+        self._wake.set()
+        if self._is_shut_out():
+            self._until_s = -inf
+
+    def _is_shut_out(self) -> bool:
+        """Tell whether most voters look crashed. Behind a firewall, they see this node so too."""
+        view = self._metadata.view
+        refusing = set(self._peers.refusing()).intersection(view.voters)
+        is_majority = len(refusing) > max(1, len(view.voters) // 2)
+        return is_majority and view.feature_level >= FeatureLevel.V9
 
     def _pace_s(self) -> float:
         # A grant is shorter than the lease by the age of the majority's last heartbeats, which is up
@@ -300,6 +317,10 @@ class HeartbeatSender:
             self._still_refused(),
             None if disk_s is None else round(1000 * disk_s),
             leaves=self._untold is not None,
+            has_lease=now_s < self._until_s,
+            refusing=self._peers.refusing(),
+            exited=self._peers.exited(),
+            unreached=self._peers.unreached(now_s - max(PING_TIMEOUT_S, self._options.fence_s)),
         )
 
     def _still_refused(self) -> list[tuple[int, int, int]]:
@@ -328,7 +349,7 @@ class HeartbeatSender:
             self._heard_s = self._env.clock.now_s()
         if response.probe:
             self.on_probe()
-        if response.lease_ms:
+        if response.lease_ms and not (node == self._me and self._is_shut_out()):
             self.has_slow_disk = response.is_slow
             if trio.current_time() >= self._until_s:
                 self._lease += 1

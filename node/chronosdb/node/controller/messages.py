@@ -6,12 +6,15 @@ from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct
 
+from chronosdb.raft.limits import NODES_MAX
+
 #: Election requests per heartbeat; later heartbeats carry the rest.
 REFUSED_MAX: Final = 512
 
 _Count: TypeAlias = Annotated[int, Meta(ge=0, le=2**53 - 1)]
 _Signed: TypeAlias = Annotated[int, Meta(ge=-(2**53), le=2**53)]
 _Name: TypeAlias = Annotated[str, Meta(max_length=249)]
+_Names: TypeAlias = Annotated[list[_Name], Meta(max_length=NODES_MAX)]
 
 
 class ClockReading(Struct, frozen=True, array_like=True):
@@ -41,6 +44,11 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     disk_ms: _Count | None = None
     #: The sender has given up its lease for good, and will soon exit.
     leaves: bool = False
+    has_lease: bool = False
+    #: The sender's findings about its peers; see the methods of `Peers` with these names.
+    refusing: _Names = []
+    exited: _Names = []
+    unreached: _Names = []
 
 
 class HeartbeatResponse(Struct, frozen=True, array_like=True):

@@ -33,6 +33,9 @@ class ControllerOptions:
     #: Whether replicas move to a new node, or to spread them better, without an operator's request.
     auto_rebalance: bool = False
 
+    #: False for the workers of a standalone node, none of which could take over from another.
+    can_fail_over: bool = True
+
     def __post_init__(self) -> None:
         assert 0 < 2 * self.heartbeat_interval_ms <= self.lease_ms, self
         assert self.max_clock_skew_ms > 0, self

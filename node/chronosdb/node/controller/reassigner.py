@@ -91,7 +91,7 @@ class Reassigner:
         settled = self._settled(eligibility)
         gone = self._gone(view)
         nodes = eligibility.electable, eligibility.assignable, eligibility.preferred
-        inputs = (view.version, nodes, eligibility.slow, settled, gone)
+        inputs = (view.version, nodes, eligibility.slow, eligibility.unreached, settled, gone)
         if inputs == self._seen:
             return False
         moves = reassignment_plan.needed_moves(view, gone) or self._automatic_moves(view, settled)
@@ -104,7 +104,7 @@ class Reassigner:
         has_more = len(urgent) > _URGENT_MAX
         returns = [] if has_more else self._returns(view, eligibility, settled)
         leaderships = [*urgent[:_URGENT_MAX], *returns]
-        ready = await self._transfers.prepare(leaderships, eligibility.slow)
+        ready = await self._transfers.prepare(leaderships, eligibility)
         if ready:
             await self._controller.elections.hold(ready, eligibility)
         if not (moves or placements or steps.changes or leaderships):
@@ -172,12 +172,14 @@ class Reassigner:
         return frozenset(node for node in fenced if self._controller.heartbeat_age_s(node) > most_s)
 
     async def _vote(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
-        if trio.current_time() < self._votes_s and self._me not in eligibility.slow:
+        cut_off = {node for node in view.voters if not eligibility.can_commit(node, view.voters)}
+        if trio.current_time() < self._votes_s and self._me not in eligibility.slow | cut_off:
             return
         self._votes_s = trio.current_time() + _VOTES_S
         try:
-            has_preferred = not eligibility.preferred.isdisjoint(view.voters)
-            fit = eligibility.preferred if has_preferred else eligibility.assignable
+            preferred = eligibility.preferred - cut_off
+            has_preferred = not preferred.isdisjoint(view.voters)
+            fit = preferred if has_preferred else eligibility.assignable - cut_off
             successors = [node for node in view.voters if node in fit]
             if self._me not in fit and successors:
                 logger.info(

@@ -341,7 +341,8 @@ def _prepare_transfer(
 def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[PartitionLeadership]:
     """List possible leadership transfers away from nodes that are draining, stepping down or sick.
 
-    A partition gets one entry for each in-sync replica that could take over.
+    A leader that cannot reach its quorum is moved too. A partition gets one entry for each in-sync
+    replica that could take over.
     """
     preferred = eligibility.preferred
     assignable = eligibility.assignable
@@ -349,9 +350,14 @@ def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[P
         leadership_of(topic, p, wanted=successor)
         for topic in view.topics.values()
         for p, leader in enumerate(topic.leaders)
-        if leader in eligibility.electable and leader not in preferred
-        for successor in _in_sync(topic, p, preferred)
-        or ([] if leader in assignable else _in_sync(topic, p, assignable))
+        if leader in eligibility.electable
+        if (is_stuck := not _can_commit(topic, p, leader, eligibility)) or leader not in preferred
+        for successor in _in_sync(topic, p, preferred, eligibility)
+        or (
+            _in_sync(topic, p, assignable, eligibility)
+            if is_stuck or leader not in assignable
+            else []
+        )
     ]
 
 
@@ -364,11 +370,19 @@ def leaders_to_return(
         for p, leader in enumerate(topic.leaders):
             if leader not in eligibility.assignable or topic.target(p):
                 continue
-            better = _in_sync(topic, p, eligibility.assignable & set(settled))
+            better = _in_sync(topic, p, eligibility.assignable & set(settled), eligibility)
             if better and topic.replicas[p].index(better[0]) < topic.replicas[p].index(leader):
                 leaderships.append(leadership_of(topic, p, wanted=better[0]))
     return leaderships
 
 
-def _in_sync(topic: TopicInfo, p: int, nodes: Collection[str]) -> list[str]:
-    return [node for node in topic.replicas[p] if node in nodes and node in topic.isrs[p]]
+def _in_sync(
+    topic: TopicInfo, p: int, nodes: Collection[str], eligibility: LeaderEligibility
+) -> list[str]:
+    """List the in-sync replicas on `nodes` that could commit as leaders."""
+    in_sync = (node for node in topic.replicas[p] if node in nodes and node in topic.isrs[p])
+    return [node for node in in_sync if _can_commit(topic, p, node, eligibility)]
+
+
+def _can_commit(topic: TopicInfo, p: int, node: str, eligibility: LeaderEligibility) -> bool:
+    return eligibility.can_commit(node, topic.isrs[p], topic.replicas[p])

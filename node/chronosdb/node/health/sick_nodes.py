@@ -10,16 +10,25 @@ from chronosdb.wire.problems import ProblemKind
 
 
 async def sick_nodes(controller: Controller) -> list[Problem]:
-    """Name the nodes with slow disks and those that keep failing, if `controller` is active."""
+    """Name the nodes with slow disks, broken paths or repeated failures, if `controller` is active."""
     if not controller.is_active:
         return []
+    eligibility = controller.eligibility
     slow = [
         ProblemKind.DISK_SLOW.problem(
             f"the disk of node {node} hangs or is far slower than its peers', so it leads only"
             " what no other node can; check its volume",
             node=node,
         )
-        for node in sorted(controller.eligibility.slow)
+        for node in sorted(eligibility.slow)
+    ]
+    cut_off = [
+        ProblemKind.PATH_BROKEN.problem(
+            f"large packets, or all, are lost between node {node} and {', '.join(sorted(peers))};"
+            " partitions move to nodes that reach a quorum: check the firewalls and the MTU",
+            node=node,
+        )
+        for node, peers in sorted(eligibility.unreached.items())
     ]
     unsteady = [
         ProblemKind.NODE_UNSTEADY.problem(
@@ -29,4 +38,4 @@ async def sick_nodes(controller: Controller) -> list[Problem]:
         )
         for node, (failures, left_s) in sorted(controller.unsteady().items())
     ]
-    return [*slow, *unsteady]
+    return [*slow, *cut_off, *unsteady]

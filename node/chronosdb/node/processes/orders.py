@@ -26,8 +26,14 @@ class Order(Enum):
     DRAIN = "drain"
 
 
+class Exited(msgspec.Struct, frozen=True):
+    """The supervisor has seen another of its workers exit."""
+
+    worker: str
+
+
 #: A list replaces the problems that the worker reports for its supervisor.
-Message: TypeAlias = Order | list[Problem]
+Message: TypeAlias = Order | Exited | list[Problem]
 _DECODER: Final = msgspec.json.Decoder[Message](Message)
 
 

@@ -17,7 +17,7 @@ import trio
 from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.processes.link import LINK_VARIABLE, SupervisorLink
-from chronosdb.node.processes.orders import Order, OrderSender
+from chronosdb.node.processes.orders import Exited, Order, OrderSender
 from chronosdb.node.processes.ready_message import DRAINED, HEARTBEAT_S, READY_DECODER, ReadyMessage
 from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.node.runtime.network.socket_passing import ConnectionSender
@@ -83,6 +83,8 @@ class WorkerProcess:
         #: None while the worker is not serving.
         self.serving: ReadyMessage | None = None
         self.restarts = 0
+        #: Called when the worker has ended, and is to be restarted.
+        self.on_exit: Callable[[], None] = lambda: None
         #: The listen address. It is kept across restarts so that clients can reconnect.
         self.address: str | None = None
 
@@ -101,6 +103,7 @@ class WorkerProcess:
                 await trio.sleep_forever()
             if self.address is None or code == EXIT_REMOVED:
                 raise _failure(self.name, code)
+            self.on_exit()
             pause_s = backoff.next_s()
             logger.error(
                 "process %s ended (%s); restarting it in %g s",
@@ -136,6 +139,11 @@ class WorkerProcess:
         """Tell the worker that clients can reach its machine from now on."""
         if self._orders is not None:
             self._orders.send(Order.REACHABLE)
+
+    def note_exit(self, other: str) -> None:
+        """Tell the worker that another has ended, so that the cluster need not wait for that one."""
+        if self._orders is not None and other != self.name:
+            self._orders.send(Exited(other))
 
     async def drain(self) -> None:
         """Have the worker hand over its leaderships and finish its requests, and wait for that.

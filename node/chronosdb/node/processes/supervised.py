@@ -23,7 +23,7 @@ from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE
 from chronosdb.node.processes.endpoints import TIMEOUT_S, client_headers, get
 from chronosdb.node.processes.link import SupervisorLink
-from chronosdb.node.processes.orders import Message, Order, receive_orders
+from chronosdb.node.processes.orders import Exited, Message, Order, receive_orders
 from chronosdb.node.processes.proxy import TIMELINE, WorkerProxy
 from chronosdb.node.processes.ready_message import ReadyMessage
 from chronosdb.node.runtime.environment import Network
@@ -78,6 +78,9 @@ class SupervisedNode:
         elif message is Order.DRAIN:
             self._is_told_to_drain = True
             self._node.stop()
+        elif isinstance(message, Exited):
+            if (mode := self._node.mode) is not None and mode.peers is not None:
+                mode.peers.note_exit(message.worker)
         else:
             self._findings = message
 

@@ -292,7 +292,13 @@ class WorkerSet:
             return arguments(config_of(self._config, self._identity, number, name, listen=listen))
 
         timeout_s = self._config.shutdown_timeout_ms / 1000
-        return WorkerProcess(name, command, timeout_s, self._link, self._reachability.has_begun)
+        process = WorkerProcess(name, command, timeout_s, self._link, self._reachability.has_begun)
+        process.on_exit = partial(self._report_exit, name)
+        return process
+
+    def _report_exit(self, name: str) -> None:
+        for process in self._processes:
+            process.note_exit(name)
 
     def _stored_name(self, number: int) -> str | None:
         return directories.stored_name(self._disk, self._directory(number))

@@ -3,6 +3,9 @@
 A new leader first appends an EPOCH record, like Raft's no-op entry, and serves nothing until a
 quorum has stored it. That commits all earlier records too: as in Raft, records of earlier epochs
 are committed only together with one of the current epoch. The high watermark never falls.
+
+After an apparent crash, the former leader may live on with its node lease. It cannot commit, but it
+can deliver and answer reads. Until that lease has ended, its successor takes only publishes.
 """
 
 from __future__ import annotations
@@ -123,9 +126,11 @@ class Leadership(Replication, LeaderEpoch):
         self.fault: CorruptRecord | DiskFull | None = None
         self._partition: Partition | None = None
         self._leads = False
+        #: The partition, from when it takes publishes until the leadership ends.
+        self.accepting: Partition | None = None
         self._transfer_prepared = Signal()
-        #: Cancels the initial apply, which can take minutes, if the leader is deposed.
-        self._applying = trio.CancelScope()
+        #: Cancels a wait before serving, such as the initial apply, which can take minutes.
+        self._waiting = trio.CancelScope()
 
     @property
     def partition(self) -> Partition | None:
@@ -144,8 +149,10 @@ class Leadership(Replication, LeaderEpoch):
         is_enough = quorum.has_quorum(assignment.isr, nodes, assignment.machine_of)
         return is_enough and not (self._isr.needs_all or self._isr.is_changing)
 
-    async def run(self) -> None:
+    async def run(self, old_lease_end_s: float) -> None:
         """Lead until deposed or stopped, then close the log.
+
+        A former leader may have its node lease until `old_lease_end_s`.
 
         Raises:
             LogFailed: the disk failed.
@@ -157,7 +164,7 @@ class Leadership(Replication, LeaderEpoch):
                 with suppress(_Deposed):
                     await unless_corrupt(self, self._begin)
                     self._check()
-                    await self._serve()
+                    await self._serve(old_lease_end_s)
             finally:
                 for node, follower in self._followers.items():
                     self._senders[node].remove(follower)
@@ -189,7 +196,7 @@ class Leadership(Replication, LeaderEpoch):
             details={"leader": ""},
         )
         self._end()
-        self._applying.cancel()
+        self._waiting.cancel()
         if self._partition is not None:
             self._partition.depose(self._error)
         self._move()
@@ -246,9 +253,11 @@ class Leadership(Replication, LeaderEpoch):
             if not self._followers:  # Followers may have stopped too, and the write would hang.
                 self._partition.deliveries.hand_over()
             self._partition.stop()
+            self._waiting.cancel()
 
     def _end(self) -> None:
         """Stop offering the partition to clients, and call the `on_deposed` hook once."""
+        self.accepting = None
         if self._leads:
             assert self._partition is not None
             self._leads = False
@@ -313,7 +322,7 @@ class Leadership(Replication, LeaderEpoch):
         checkpointer = self._plan.checkpointer(self._opened, self._plan.log_lock, self._name)
         applier = Applier(self._plan.env.threads, self._opened, checkpointer)
         self._check()
-        with trio.CancelScope() as self._applying:
+        with trio.CancelScope() as self._waiting:
             await applier.apply_up_to(self.log.end_lsn)
         self._check()
 
@@ -328,15 +337,24 @@ class Leadership(Replication, LeaderEpoch):
         now_ms = self._plan.env.clock.now_ms()
         return self.log.append([records.epoch_start(self._context.me, now_ms, self.epoch)])[0]
 
-    async def _serve(self) -> None:
+    async def _serve(self, old_lease_end_s: float) -> None:
         """Build the partition on the replica's state, and serve it until it stops or is deposed."""
         lease = self._context.lease
-        partition = self._plan.serve(self._opened, self, may_send=lambda: lease.held)
-        self._partition = partition
+        now_s = self._now_s
+        must_wait = now_s() < old_lease_end_s
+        may_send = (
+            (lambda: lease.held and now_s() >= old_lease_end_s) if must_wait else lambda: lease.held
+        )
+        self._partition = partition = self._plan.serve(self._opened, self, may_send=may_send)
         await self._context.hooks.on_opened(partition)
         async with trio.open_nursery() as nursery:
             await nursery.start(partition.serve)
-            if self._error is None:
+            self.accepting = partition if self._error is None else None
+            if must_wait and self.accepting is not None and not partition.stopping:
+                with trio.CancelScope(deadline=old_lease_end_s) as self._waiting:
+                    await trio.sleep_forever()
+                partition.deliveries.restart_grace()
+            if self._error is None and now_s() >= old_lease_end_s:
                 self._leads = True
                 logger.info("partition %s: serving from lsn %d", self._name, self.log.end_lsn)
                 self._context.hooks.on_led(partition)

@@ -156,6 +156,8 @@ class FenceRequest(Struct, frozen=True, array_like=True):
 
     #: (topic id, partition, epoch).
     wants: Annotated[list[tuple[_Number, _Number, _Epoch]], Meta(max_length=FENCES_MAX)]
+    #: How much longer a former leader may have its lease.
+    lease_ms: _Number = 0
 
 
 class FenceResponse(Struct, frozen=True, array_like=True):

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Final
 
 import trio
@@ -170,6 +171,8 @@ class Replica:
         #: Whether the replica is to stop when its leadership ends. A stopping node then saves
         #: reopening the log, which is most of what a transfer costs.
         self.stops_with_leadership = False
+        #: Until this time, a former leader may still have its node lease.
+        self.old_lease_end_s = -inf
         self._high_watermark = 0
         committed_lsn = partial(Replica._committed_lsn, weakref.proxy(self))
         self.watermarks = LogWatermarks(context.watermarks, identity.log_id, committed_lsn)
@@ -483,7 +486,7 @@ class Replica:
             self._follower = None
             self._led = self.assignment.epoch
             self._leadership = leader = self._new_leadership(self._open, known_lsn)
-        await leader.run()
+        await leader.run(self.old_lease_end_s)
         async with self._lock:
             known_lsn = self.high_watermark
             self._open = self._leadership = None

@@ -239,6 +239,12 @@ class ReplicaManager:
         replica = self._replicas.get(_key(identity))
         return replica.partition if replica is not None and self._lease.held else None
 
+    def accepting(self, identity: PartitionId) -> Partition | None:
+        """Like `leading`, but also while the partition takes nothing but publishes."""
+        replica = self._replicas.get(_key(identity))
+        leader = None if replica is None else replica.leadership
+        return leader.accepting if leader is not None and self._lease.held else None
+
     def following(self, identity: PartitionId) -> FollowerReads | None:
         """Return read access to a partition if this node is one of its followers."""
         replica = self._replicas.get(_key(identity))
@@ -294,7 +300,9 @@ class ReplicaManager:
             for topic_id, index, epoch in fence.wants
             if (replica := self._replicas.get((topic_id, index))) is not None
         ]
+        lease_end_s = trio.current_time() + fence.lease_ms / 1000
         for replica, epoch in held:
+            replica.old_lease_end_s = max(replica.old_lease_end_s, lease_end_s)
             replica.see(epoch)
         if self._env.disk_watch.is_stalled():
             return FenceResponse([])

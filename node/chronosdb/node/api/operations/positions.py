@@ -147,7 +147,7 @@ class PositionOperations(BaseSession):
             effects = events if isinstance(events, Effects) else produced_effects(batch, verbs)
             origin = Origin(has_ids, created_ms, self._known_counts)
             return partial(self._place, (topic, partition), effects, sequenced, origin, done)
-        leader = self._broker.partition(topic, partition)
+        leader = self._broker.partition(topic, partition, to_publish=not verbs.strip(_ONE_PUBLISH))
         if isinstance(events, Effects):
             self._produce(info, leader, events, sequenced, done)
         else:

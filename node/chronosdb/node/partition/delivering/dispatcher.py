@@ -532,6 +532,10 @@ class Dispatcher:
         else:
             outcome(None)
 
+    def restart_grace(self) -> None:
+        """Count the grace periods from now, because no member could reach this leader before."""
+        self._led_ms = self._env.clock.monotonic_ms()
+
     def _note_leading(self) -> int:
         """Return when this node began to lead, which is now if nothing has noted it before.
 
