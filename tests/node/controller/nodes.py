@@ -96,7 +96,7 @@ class Controlled(Machine):
     def services(self, env: Environment, cluster: Cluster, metadata: Metadata) -> Sequence[Service]:
         calls = cluster.calls
         controller = Controller(env, self.name, metadata, calls, OPTIONS)
-        controller.hold(self.replica_manager)
+        controller.use_replicas(self.replica_manager)
         controller.hears = cluster.peers.is_heard
         calls.serve("fence", self.replica_manager.serve_fence)
         calls.serve("handover", self.replica_manager.serve_handover)

@@ -94,10 +94,10 @@ async def test_a_partition_has_one_election_at_a_time(autojump_clock: MockClock)
         elections.fencing.here = here
         leadership = leadership_of(topic, 0)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(elections.hold, [leadership], eligibility)
+            nursery.start_soon(elections.elect, [leadership], eligibility)
             await trio.testing.wait_all_tasks_blocked()
             assert elections.is_under_way(leadership)
-            nursery.start_soon(elections.hold, [leadership], eligibility)
+            nursery.start_soon(elections.elect, [leadership], eligibility)
         assert asked == 1
         assert not elections.is_under_way(leadership)
         assert cluster.now().epochs[0] == 2

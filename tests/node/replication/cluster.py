@@ -132,7 +132,7 @@ class ReplicaLife(Life):
                 await nursery.start(self.replica_manager.run)
                 for identity, one in self._host.world.assignments.items():
                     if self._host.name in one.replicas:
-                        await self.replica_manager.hold(identity, one, self._host.plan(identity))
+                        await self.replica_manager.add(identity, one, self._host.plan(identity))
                 self.ready.set()
         finally:
             self.ready.set()

@@ -397,7 +397,7 @@ async def test_a_dropped_replica_is_closed_and_removed_from_the_fences(two) -> N
     assert host.replica_manager.held() == []
     assert host.replica_manager.status(FIRST) is None
     assert FIRST.directory.encode() not in host.disk.read_file("/d/fences")
-    await host.replica_manager.hold(FIRST, two.assignments[FIRST], host.plan(FIRST))
+    await host.replica_manager.add(FIRST, two.assignments[FIRST], host.plan(FIRST))
     assert host.replica_manager.held() == [FIRST]
 
 

@@ -63,7 +63,7 @@ async def test_a_replica_that_left_and_returned_starts_empty(two) -> None:
     host, _ = await _follower_with_a_journaled_tail(two)
     await host.replica_manager.drop(FIRST)
     remove_partition(host.disk, DATA, host.views, FIRST)
-    await host.replica_manager.hold(FIRST, two.assignments[FIRST], host.plan(FIRST))
+    await host.replica_manager.add(FIRST, two.assignments[FIRST], host.plan(FIRST))
     assert await _end_after_a_crash(host) == 0
     assert host.log().recovery.torn_bytes == 0
     assert not host.log().recovery.corruption

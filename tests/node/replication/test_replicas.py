@@ -417,5 +417,5 @@ async def test_a_replica_that_opens_while_the_node_fails_hides_no_error(
         late = PartitionId(FIRST.topic, FIRST.topic_id, 1)
         manager._stopping.set()  # This ends `run`, as another replica's disk error does.
         with trio.move_on_after(1) as cancelled_by_the_node:
-            await manager.hold(late, w.assignments[FIRST], w["a"].plan(late))
+            await manager.add(late, w.assignments[FIRST], w["a"].plan(late))
         assert cancelled_by_the_node.cancelled_caught

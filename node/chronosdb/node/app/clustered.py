@@ -161,7 +161,7 @@ class ClusterMode:
     def _connect_hooks(self) -> None:
         self.replica_manager.on_dropped = self._departures.preserve
         self.replica_manager.has_stopped = self.controller.has_stopped
-        self.controller.hold(self.replica_manager)
+        self.controller.use_replicas(self.replica_manager)
         self.controller.reaches = self._cluster.peers.is_up
         self.controller.hears = self._cluster.peers.is_heard
 

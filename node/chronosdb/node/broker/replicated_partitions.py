@@ -336,7 +336,7 @@ class ReplicatedPartitions(PartitionManager):
         await self.hooks.before_open(state.identity)
         assignment = self._assignment(state, info)
         state.plan = self._opener.opening(state.identity, info)
-        await self._replica_manager.hold(state.identity, assignment, state.plan)
+        await self._replica_manager.add(state.identity, assignment, state.plan)
         state.held = True
 
     def _assignment(self, state: _ReplicaState, info: TopicInfo) -> Assignment:

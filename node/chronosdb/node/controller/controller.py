@@ -145,7 +145,7 @@ class Controller:
         self._held_s: dict[Key, float] = {}
         calls.serve_without_task("heartbeat", self._serve_heartbeat)
 
-    def hold(self, replicas: LocalReplicas) -> None:
+    def use_replicas(self, replicas: LocalReplicas) -> None:
         """Keep references to this node's replica operations, so that calling them needs no RPC.
 
         Call this before `run`.
@@ -402,7 +402,7 @@ class Controller:
             [leadership for leadership in leaderships if not can_wait(leadership, awaited)], now_s
         )
         if due:
-            await self.elections.hold(due, eligibility)
+            await self.elections.elect(due, eligibility)
         self._seen = None if leaderships else inputs
 
     def _due(

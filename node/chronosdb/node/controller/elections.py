@@ -133,7 +133,7 @@ class Elections:
         """Return whether an election for the partition is in progress."""
         return leadership.key in self._under_way
 
-    async def hold(
+    async def elect(
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> None:
         """Hold elections for the given partitions, except those with one in progress."""
@@ -141,11 +141,11 @@ class Elections:
         keys = {leadership.key for leadership in free}
         self._under_way |= keys
         try:
-            await self._hold(free, eligibility)
+            await self._elect(free, eligibility)
         finally:
             self._under_way -= keys
 
-    async def _hold(
+    async def _elect(
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> None:
         """Hold a leader election for each of the given partitions.

@@ -106,7 +106,7 @@ class Reassigner:
         leaderships = [*urgent[:_URGENT_MAX], *returns]
         ready = await self._transfers.prepare(leaderships, eligibility)
         if ready:
-            await self._controller.elections.hold(ready, eligibility)
+            await self._controller.elections.elect(ready, eligibility)
         if not (moves or placements or steps.changes or leaderships):
             self._seen = inputs
         return has_more and bool(ready) and self._metadata.view is not view

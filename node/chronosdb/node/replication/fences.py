@@ -88,7 +88,7 @@ class Fences:
         """Return whether this node has held a replica, and so may have acknowledged records."""
         return name in self._file.held
 
-    def hold(self, topics: Mapping[str, str]) -> None:
+    def mark_held(self, topics: Mapping[str, str]) -> None:
         """Durably record that this node hosts the given replicas. May raise DiskFull."""
         self._write(held=self._file.held.union(topics), topics={**self.topics, **topics})
 

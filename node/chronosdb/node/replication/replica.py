@@ -116,7 +116,7 @@ class ReplicaContext:
         try:
             async with self.fences_lock:
                 if name not in self.fences.topics:
-                    await self.threads.run(self.fences.hold, dict(self.arriving))
+                    await self.threads.run(self.fences.mark_held, dict(self.arriving))
         finally:
             self.arriving.pop(name, None)
 

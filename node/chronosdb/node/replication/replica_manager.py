@@ -188,7 +188,7 @@ class ReplicaManager:
             await replica.closed.wait()
         self._stopping.set()
 
-    async def hold(
+    async def add(
         self, identity: PartitionId, assignment: Assignment, opened: OpenPartition
     ) -> None:
         """Add a replica. Returns once its log is open or has failed to open."""

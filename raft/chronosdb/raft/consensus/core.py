@@ -7,7 +7,7 @@ from math import inf
 
 from chronosdb.raft.consensus import guards, pre_vote
 from chronosdb.raft.consensus.facades import JournalFacade, SnapshotFacade
-from chronosdb.raft.consensus.learner_pace import LearnerPace
+from chronosdb.raft.consensus.learner_heartbeats import LearnerHeartbeats
 from chronosdb.raft.consensus.library import Library, Random
 from chronosdb.raft.consensus.membership import Membership
 from chronosdb.raft.consensus.pre_vote import PreVote
@@ -66,7 +66,9 @@ class Core:
         self._options = options
         self._pre_vote = PreVote()
         # A learner then gets at least two heartbeats before `has_leader_contact` turns false.
-        self._learner_pace = LearnerPace(options.election_max_s / 2 - 1.5 * options.heartbeat_s)
+        self._learner_heartbeats = LearnerHeartbeats(
+            options.election_max_s / 2 - 1.5 * options.heartbeat_s
+        )
         #: Set while this node may have forgotten entries or votes.
         self.restriction: RestrictedVote | None = None
         #: The last time this node led or followed. Restarts and stalls do not reset it.
@@ -238,14 +240,14 @@ class Core:
         """Mark `peer` as reachable."""
         self._library.enter()
         self._connected.add(peer)
-        self._learner_pace.forget(peer)
+        self._learner_heartbeats.forget(peer)
         self._track()
 
     def disconnected(self, peer: str) -> None:
         """Mark `peer` as unreachable."""
         self._library.enter()
         self._connected.discard(peer)
-        self._learner_pace.forget(peer)
+        self._learner_heartbeats.forget(peer)
         self._snapshots.cancel(peer)
         self._track()
 
@@ -435,13 +437,13 @@ class Core:
             return False  # G3: commands are never forwarded through the library
         now_s = self._clock()
         is_idle_learner = peer not in self.voters.names and self.behind(peer) == 0
-        if is_idle_learner and self._learner_pace.is_redundant(peer, message, now_s):
+        if is_idle_learner and self._learner_heartbeats.is_redundant(peer, message, now_s):
             return True
         self._journal.sync()  # never send state that a crash could undo
         commit_index = self._library.commit_index
         is_sent = self._transport.send(peer, guards.outgoing(message, self.term, commit_index))
         if is_sent:
-            self._learner_pace.note_sent(peer, message, now_s)
+            self._learner_heartbeats.note_sent(peer, message, now_s)
         return is_sent
 
     def _progress(self) -> tuple[int, int, int]:

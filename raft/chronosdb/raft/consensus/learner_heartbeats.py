@@ -10,7 +10,7 @@ from __future__ import annotations
 from chronosdb.raft.consensus.transport import Message
 
 
-class LearnerPace:
+class LearnerHeartbeats:
     """Remembers the last message to each peer, to tell which heartbeats a learner can do without."""
 
     def __init__(self, interval_s: float) -> None:
