@@ -198,7 +198,8 @@ async def test_one_workers_report_of_an_exit_is_enough(nodes, db, is_controller)
     assert await successor(nodes, leader, others) in others
 
 
-async def test_a_cluster_with_older_nodes_waits_for_the_timeout(autojump_clock):
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_cluster_with_older_nodes_waits_for_the_timeout():
     async with unstarted_cluster() as nodes:
         old = nodes["n3"]
         old.environment = lambda: replace(type(old).environment(old), supported_level=8)
