@@ -269,7 +269,7 @@ async def _with_reason(source: Partition, letter: DeadLetter) -> DeadLetter:
     marks = await source.read(source.outcomes.marks, letter.position, letter.position + 1)
     last = [mark for mark in marks if mark.group == letter.group and mark.is_failure][-1:]
     for _, note, _ in await source.events.in_thread(lambda: list(read_notes(source, last))):
-        if note.attempt == letter.attempts:
+        if note.attempt >= letter.attempts:
             return replace(letter, reason=note.reason, error=note.error)
     return replace(letter, reason="the reason was lost in a restart or failover")
 

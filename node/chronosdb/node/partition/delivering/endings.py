@@ -25,6 +25,7 @@ from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome, ign
 from chronosdb.sched import Failure, GroupQueue, Lease, RetryRows
 from chronosdb.sched.group import GIVEN_UP
 from chronosdb.sched.lease import Piece
+from chronosdb.sched.retry import ATTEMPTS_MAX
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.messages import WorkerInfo
 
@@ -211,7 +212,7 @@ class Endings:
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
             if f.retry is not None
-            else RetryRow(f.position, f.attempt, now_ms, GIVEN_UP)
+            else RetryRow(f.position, min(f.attempt + 1, ATTEMPTS_MAX), now_ms, GIVEN_UP)
             for f in failures
         ]
         dead = [
@@ -231,7 +232,7 @@ def post_given_up(host: Host, group: str, since_ms: int, saved: RetryRows) -> No
     """Dead-letter, in steps, the events whose saved retries say that they were given up."""
     step = saved[:_LETTERS_PER_STEP]
     rows = step.compress(step["failures"] == GIVEN_UP).tolist()
-    if letters := [DeadLetter(group, since_ms, at, attempt, "") for at, attempt, *_ in rows]:
+    if letters := [DeadLetter(group, since_ms, at, after - 1, "") for at, after, *_ in rows]:
         host.on_dead_letters(letters)
     if len(rest := saved[_LETTERS_PER_STEP:]):
         host.agenda.soon(partial(post_given_up, host, group, since_ms, rest))
