@@ -106,8 +106,7 @@ async def test_a_dead_letter_in_transit_does_not_block_shutdown(clock: MockClock
         await node.start()
         await client.reconnect()
         await client.subscribe()
-        await client.nack(await client.next_event(), reason="bad")
-        await node.wait(1000)
+        assert await client.drain(1000) == []
         await client.subscribe(topic="t.dlq")
         assert (await client.next_event()).meta["message_id"] == "a"
 

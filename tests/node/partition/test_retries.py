@@ -249,7 +249,7 @@ async def test_a_crash_between_copy_and_settle_leaves_exactly_one_dead_letter(cl
         await client.subscribe()
         await crash_between_copy_and_settle(node, client)
         await client.subscribe()
-        await client.nack(await client.next_event(), reason="second reason")
+        assert await client.drain(1000) == []
         await client.publish(event("b"))
         await client.nack(await client.next_event(), reason="bad")
         await read_dead_letters(node, client)
