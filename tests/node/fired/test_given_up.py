@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from chronosdb.node.broker.dead_letters import DeadLetterPublisher
+from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.delivering import endings
 from tests.node.frontends.http.support import LETTERS, STORY, pull, settle
 from tests.support.http_api import Api, cluster_api, ids, publish, standalone_api
@@ -19,10 +19,10 @@ async def fail_without_letters(api, monkeypatch, count, mode="shared", **how):
 
     await publish(api, count, key="k")
     with monkeypatch.context() as patch:
-        patch.setattr(DeadLetterPublisher, "_send_batch", stall)
+        patch.setattr(Router, "publish", stall)
         events = await pull(api, limit=count, wait=5, mode=mode)
         await settle(api, "nack", events, reason="bad", error_type="KeyError", **how)
-        await trio.sleep(0.01)
+        await trio.sleep(2)
     return events
 
 
