@@ -80,6 +80,17 @@ async def test_a_publish_waits_only_briefly_after_a_crash(nodes, db, is_controll
         assert (await db.publish("t", b"after")).offset == 1
 
 
+async def test_a_followers_crash_does_not_delay_a_publish(nodes, db):
+    topic = await nodes.topic(partitions=1)
+    leader, preferred, _ = topic.replicas[0]
+    await nodes[leader].mode.metadata.transfer(leader)
+    await db.publish("t", b"before")
+    await trio.sleep(1)
+    await nodes[preferred].kill()
+    with trio.fail_after(0.02):
+        await db.publish("t", b"after")
+
+
 async def test_http_publishes_are_taken_before_the_old_lease_ends(clock):
     async with beside_a_living_leader(clock) as (nodes, former, _):
         with trio.fail_after(0.2):

@@ -64,6 +64,10 @@ class LeaderEpoch(Protocol):
         """
         ...
 
+    def lost(self) -> None:
+        """Note that a follower's session has ended, so that commits may need the spare follower."""
+        ...
+
     def refused(self, epoch: int) -> None:
         """Step down, because a follower knows of a newer epoch."""
         ...
@@ -246,6 +250,8 @@ class FollowerProgress:
 
     def failed(self) -> None:
         """End the replication session after a failure: the follower's log end is now unknown."""
+        if not self.must_begin and not self.over:
+            self._leader.lost()
         self.must_begin = True
         self._rest = b""
 

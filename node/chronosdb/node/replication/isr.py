@@ -44,7 +44,7 @@ class IsrTracker:
         agenda: Agenda,
         has_stopped: Callable[[str], bool],
     ) -> None:
-        self._has_stopped = has_stopped
+        self.has_stopped = has_stopped
         #: Whether a write of this epoch has waited for the whole ISR.
         self.needs_all = False
         self.assignment = assignment
@@ -217,7 +217,7 @@ class IsrTracker:
         )
 
     def _waits_in_vain(self, node: str) -> bool:
-        if not self._has_stopped(node):
+        if not self.has_stopped(node):
             return False
         isr = self.assignment.isr
         return self.needs_all or not has_quorum(isr, {*isr} - {node}, self.assignment.machine_of)

@@ -46,7 +46,7 @@ _TRANSFER_S: Final = 1.0
 #: A transfer waits at most this long for the record of the leases. It can do without that record,
 #: which only shortens the next leader's grace period.
 _HANDOVER_S: Final = 0.25
-_POLL_S: Final = 0.005
+_POLL_S: Final = 0.002
 #: If the preferred follower responds this many times slower than the other, the two swap roles.
 _SLOWER: Final = 1.5
 
@@ -393,7 +393,7 @@ class Leadership(Replication, LeaderEpoch):
         if self._senders[first].response_s > _SLOWER * self._senders[second].response_s:
             first, second = second, first
         is_ready = self._followers[first].streams and self._isr.has(first, self.high_watermark)
-        return second if is_ready else None
+        return second if is_ready and not self._isr.has_stopped(first) else None
 
     @override
     def synced(self) -> None:
@@ -441,6 +441,13 @@ class Leadership(Replication, LeaderEpoch):
             self.count()
         else:
             self._move()
+
+    @override
+    def lost(self) -> None:
+        for node, follower in self._followers.items():
+            if follower.is_spare:
+                follower.is_spare = False
+                self._senders[node].wake(follower)
 
     @override
     def refused(self, epoch: int) -> None:

@@ -154,7 +154,7 @@ class ReplicaManager:
             lambda node: self.has_stopped(node),  # noqa: PLW0108
         )
         lease.watch(self._lease_changed)
-        peers.watch(self._peer_is_up, lambda _peer: None)
+        peers.watch(self._link_changed, self._link_changed)
         calls.serve("begin", _method(BeginRequest, self._serve_begin))
         calls.serve_without_task("append", self._serve_append)
         calls.serve("fence", _method(FenceRequest, self.fence))
@@ -452,9 +452,9 @@ class ReplicaManager:
             )
         return self._senders[node]
 
-    def _peer_is_up(self, node: str) -> None:
+    def _link_changed(self, node: str) -> None:
         if node in self._senders:
-            self._senders[node].peer_is_up()
+            self._senders[node].restart_sessions()
 
     def _lease_changed(self, _held: bool) -> None:
         for replica in self._replicas.values():

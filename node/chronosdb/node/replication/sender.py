@@ -148,8 +148,8 @@ class Sender:
             self._agenda.after(_LINGER_MS, self._end_linger)
         self._lingering[follower] = None
 
-    def peer_is_up(self) -> None:
-        """Restart replication sessions when the peer connects, since it may have restarted."""
+    def restart_sessions(self) -> None:
+        """End the replication sessions, because the link to the peer has closed or opened."""
         for follower in self._followers:
             if not follower.busy:
                 follower.failed()
