@@ -154,6 +154,13 @@ def needed_elections(
     ]
 
 
+def must_step_down(leadership: PartitionLeadership, eligibility: LeaderEligibility) -> bool:
+    """Tell whether a leader could not finish its writes, for a slow disk or the lack of a quorum."""
+    return leadership.leader in eligibility.slow or not eligibility.can_commit(
+        leadership.leader, leadership.isr, leadership.replicas
+    )
+
+
 def election_result(
     leadership: PartitionLeadership,
     positions: Mapping[str, ReplicaPosition],

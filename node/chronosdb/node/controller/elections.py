@@ -23,6 +23,7 @@ from chronosdb.node.controller.election_rules import (
     ReplicaPosition,
     election_result,
     leader_removals,
+    must_step_down,
 )
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.metadata.metadata import Metadata
@@ -271,8 +272,7 @@ class LeadershipTransfers:
     ) -> list[PartitionLeadership]:
         """Ask each partition's leader to pause writes while its successor catches up.
 
-        A leader with a slow disk or without a quorum could not finish its writes, and steps down
-        instead. Return the partitions whose leadership can now be transferred.
+        Some leaders step down instead. Return the partitions whose leadership can now be transferred.
         """
         ready: list[PartitionLeadership] = []
         since_s = trio.current_time() - _PAUSE_S
@@ -280,9 +280,7 @@ class LeadershipTransfers:
         async with trio.open_nursery() as nursery:
             for leadership in leaderships:
                 if not self.is_backing_off(leadership):
-                    force = leadership.leader in eligibility.slow or not eligibility.can_commit(
-                        leadership.leader, leadership.isr, leadership.replicas
-                    )
+                    force = must_step_down(leadership, eligibility)
                     nursery.start_soon(self._send_request, leadership, force, ready)
         return ready
 

@@ -10,7 +10,7 @@ import trio
 
 from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import alter, plan
-from chronosdb.node.controller.election_rules import Key, PartitionLeadership
+from chronosdb.node.controller.election_rules import Key, PartitionLeadership, must_step_down
 from chronosdb.node.controller.elections import Elections, LeadershipTransfers
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.options import ControllerOptions
@@ -26,6 +26,9 @@ logger = logging.getLogger(__name__)
 _ROUND_S: Final = 0.25
 #: Urgent leadership transfers per round.
 _URGENT_MAX: Final = 64
+#: The partitions of a round pause together, so one takes only this share of those that still serve.
+_SERVING_SHARE: Final = 1 / 8
+_SERVING_MIN: Final = 2
 #: Interval between attempts to change the voters or the Raft leader.
 _VOTES_S: Final = 2.0
 
@@ -101,9 +104,12 @@ class Reassigner:
         await alter(self._metadata, [*placements, *steps.changes])
         urgent = self._urgent_transfers(view, eligibility, steps.transfers)
         # Returns are paced by the rounds' interval, which does not hold during a long handover.
-        has_more = len(urgent) > _URGENT_MAX
+        count = min(_URGENT_MAX, max(_SERVING_MIN, round(len(urgent) * _SERVING_SHARE)))
+        if any(must_step_down(one, eligibility) for one in urgent):
+            count = _URGENT_MAX
+        has_more = len(urgent) > count
         returns = [] if has_more else self._returns(view, eligibility, settled)
-        leaderships = [*urgent[:_URGENT_MAX], *returns]
+        leaderships = [*urgent[:count], *returns]
         ready = await self._transfers.prepare(leaderships, eligibility)
         if ready:
             await self._controller.elections.elect(ready, eligibility)
