@@ -101,17 +101,17 @@ async def test_failed_checkpoints_are_logged_once_each_time_the_disk_fills(
 async def test_a_node_that_opens_its_replicas_is_not_reported_missing(
     nodes, monkeypatch, caplog, is_down
 ):
-    hold = ReplicaManager.hold
+    add = ReplicaManager.add
 
     async def slowly(manager, *arguments):
         await trio.sleep(30 if manager is nodes["n3"].mode.replica_manager else 0)
-        await hold(manager, *arguments)
+        await add(manager, *arguments)
 
     await nodes.topic(replication=1)
     await nodes.stop()
     caplog.clear()
     if not is_down:
-        monkeypatch.setattr(ReplicaManager, "hold", slowly)
+        monkeypatch.setattr(ReplicaManager, "add", slowly)
         nodes["n3"].launch()
     nodes["n1"].launch()
     nodes["n2"].launch()

@@ -246,7 +246,7 @@ def _fail_first_read(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _slow_elections(monkeypatch: pytest.MonkeyPatch) -> None:
-    hold = Elections.hold
+    elect = Elections.elect
 
     async def later(
         elections: Elections,
@@ -254,9 +254,9 @@ def _slow_elections(monkeypatch: pytest.MonkeyPatch) -> None:
         eligibility: LeaderEligibility,
     ) -> None:
         await trio.sleep(0.5)
-        await hold(elections, partitions, eligibility)
+        await elect(elections, partitions, eligibility)
 
-    monkeypatch.setattr(Elections, "hold", later)
+    monkeypatch.setattr(Elections, "elect", later)
 
 
 @pytest.mark.parametrize("reads_succeed", [True, False])
