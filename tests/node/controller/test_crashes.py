@@ -129,6 +129,7 @@ async def test_a_successor_answers_no_read_before_the_old_lease_has_ended(clock)
 async def test_a_later_controller_and_successor_wait_for_the_same_lease(clock):
     async with beside_a_living_leader(clock, lease_ms=8000) as (nodes, former, elected):
         [third] = (node for node in nodes.running if node not in {former, elected})
+        await trio.sleep(1)
         controller = nodes[third.mode.metadata.leader]
         await controller.mode.metadata.transfer((third if controller is elected else elected).name)
         elected.mode.heartbeats.abstain(True)
@@ -136,6 +137,16 @@ async def test_a_later_controller_and_successor_wait_for_the_same_lease(clock):
         assert third.view.topics["t"].leaders[0] == third.name
         assert serves(former)
         assert not serves(third)
+
+
+async def test_a_restart_spares_the_successor_the_rest_of_a_long_lease(clock):
+    async with cluster(clock, lease_ms=30_000) as nodes:
+        former, others = await leader_of_t(nodes)
+        await former.kill()
+        elected = await successor(nodes, former, others)
+        assert not serves(elected)
+        await former.start()
+        assert serves(elected)
 
 
 async def test_a_node_that_returns_at_once_stays_fenced_until_its_lease_has_ended(clock):

@@ -69,7 +69,7 @@ LOANS: Final = Traffic(32)
 #: The only requests for a partition that a node below feature level 1 accepts from its peers.
 _BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})
 #: The requests that only add events; see `Broker.partition`.
-_PUBLISHES: Final = frozenset({m.Publish, f.ForwardPublish})
+_PUBLISHES: Final[frozenset[type]] = frozenset({m.Publish, f.ForwardPublish})
 #: A timeout grows by a second for this many bytes of events, so that a slow link can carry them. A
 #: connection on which nothing flows is closed sooner, and that fails its requests.
 _SLOW_BYTES_PER_S: Final = 256 * 1024

@@ -183,6 +183,11 @@ class Controller:
             old_leases_s=self._old_leases.ends_s(now_s),
         )
 
+    def has_old_leases(self) -> bool:
+        """Tell whether a node that was fenced may still have its lease."""
+        self._find_crashes()
+        return bool(self._old_leases.ends_s(trio.current_time()))
+
     def _find_crashes(self) -> set[str]:
         """Return the nodes that look crashed and are not fenced yet, and note their leases.
 

@@ -137,6 +137,12 @@ class HeartbeatSender:
         """Register a callback that runs soon after this node gains or loses its lease."""
         self._watchers.append(on_change)
 
+    async def outlast_others(self, end_s: float) -> None:
+        """Wait until the leases of fenced nodes have ended: at `end_s`, or at their restart."""
+        with trio.move_on_at(end_s):
+            while self._controller.has_old_leases():
+                await self._metadata.changed.wait()
+
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
         """Note that this node declines to lead a partition in leader epoch `epoch`.
 

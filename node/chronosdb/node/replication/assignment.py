@@ -52,6 +52,10 @@ class LeaseView(Protocol):
         """Register a callback that runs when this node gains or loses its lease."""
         ...
 
+    async def outlast_others(self, end_s: float) -> None:
+        """Wait until the leases of fenced nodes have ended, which is at `end_s` at the latest."""
+        ...
+
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
         """Report that this node cannot lead a partition in `epoch`, to trigger an election."""
         ...

@@ -340,21 +340,19 @@ class Leadership(Replication, LeaderEpoch):
     async def _serve(self, old_lease_end_s: float) -> None:
         """Build the partition on the replica's state, and serve it until it stops or is deposed."""
         lease = self._context.lease
-        now_s = self._now_s
-        must_wait = now_s() < old_lease_end_s
-        may_send = (
-            (lambda: lease.held and now_s() >= old_lease_end_s) if must_wait else lambda: lease.held
-        )
+        must_wait = self._now_s() < old_lease_end_s
+        may_send = (lambda: self._leads and lease.held) if must_wait else lambda: lease.held
         self._partition = partition = self._plan.serve(self._opened, self, may_send=may_send)
         await self._context.hooks.on_opened(partition)
         async with trio.open_nursery() as nursery:
             await nursery.start(partition.serve)
             self.accepting = partition if self._error is None else None
             if must_wait and self.accepting is not None and not partition.stopping:
-                with trio.CancelScope(deadline=old_lease_end_s) as self._waiting:
-                    await trio.sleep_forever()
-                partition.deliveries.restart_grace()
-            if self._error is None and now_s() >= old_lease_end_s:
+                with trio.CancelScope() as self._waiting:
+                    await lease.outlast_others(old_lease_end_s)
+                    partition.deliveries.restart_grace()
+                    must_wait = False
+            if self._error is None and not must_wait:
                 self._leads = True
                 logger.info("partition %s: serving from lsn %d", self._name, self.log.end_lsn)
                 self._context.hooks.on_led(partition)
