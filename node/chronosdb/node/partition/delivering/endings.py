@@ -22,6 +22,7 @@ from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.stored.records import RetryRow
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome, ignore
+from chronosdb.raft import FeatureLevel
 from chronosdb.sched import Failure, GroupQueue, Lease, RetryRows
 from chronosdb.sched.group import GIVEN_UP
 from chronosdb.sched.lease import Piece
@@ -209,11 +210,13 @@ class Endings:
             failures = group.stops.spare(failures)
             group.settle_stopped()
         now_ms = host.clock.now_ms()
+        notes_all = host.committer.feature_level() >= FeatureLevel.V9
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
             if f.retry is not None
             else RetryRow(f.position, min(f.attempt + 1, ATTEMPTS_MAX), now_ms, GIVEN_UP)
             for f in failures
+            if notes_all or f.retry is not None
         ]
         dead = [
             DeadLetter(group.name, group.saved.since_ms, f.position, f.attempt, cause.text, error)
