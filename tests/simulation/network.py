@@ -94,7 +94,7 @@ class Wire(Pipe):
     def send_now(self, data: bytes | memoryview) -> int:
         if self.ended or self.severed or self.deserted or self.broken:
             return 0
-        piece = data[: self._room()]
+        piece = data[: self._room(len(data))]
         if piece:
             self._carry(piece)
         return len(piece)
@@ -107,7 +107,7 @@ class Wire(Pipe):
                 raise trio.ClosedResourceError
             if self.severed or self.deserted or (self.broken and self._hears_resets):
                 raise trio.BrokenResourceError
-            room = self._room()
+            room = self._room(len(rest))
             if room <= 0:
                 await self._changed.wait()
                 continue
@@ -176,10 +176,11 @@ class Wire(Pipe):
     def _hears_resets(self) -> bool:
         return not (self.link.blocked or self.silent)
 
-    def _room(self) -> int:
-        """Return how much may be sent. Without a threshold, a bottleneck's chunks would only shrink."""
+    def _room(self, size: int) -> int:
+        """Return how much may be sent. Without a threshold, a long transfer's chunks would only shrink."""
+        is_long = self.link.bottleneck or size > 4 * BUFFER_BYTES
         room = BUFFER_BYTES - self._transit_bytes - len(self._data)
-        return room if room > (BUFFER_BYTES // 4 if self.link.bottleneck else 0) else 0
+        return room if room > (BUFFER_BYTES // 4 if is_long else 0) else 0
 
     def _carry(self, piece: bytes) -> None:
         self._network.trace.note("send", self._name, piece)

@@ -101,7 +101,7 @@ async def test_deleted_records_free_their_segments_and_pending_ones_stay(clock):
 async def test_the_first_offset_survives_a_failover(nodes):
     async def leader():
         node = nodes[(await nodes.wait_for_leaders()).leaders[0]]
-        await trio.sleep(1)
+        await trio.sleep(2)
         return node, await RawKafka.connect(node)
 
     old, raw = await leader()
