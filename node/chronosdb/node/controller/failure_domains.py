@@ -46,7 +46,8 @@ class Outage(NamedTuple):
         topics = f"topic {first} and {len(others):,} more" if others else f"topic {first}"
         return (
             f"{loss} {count:,} {'partition' if count == 1 else 'partitions'} of {topics}; give each"
-            " topic three replicas, and run `chronos cluster rebalance` while all nodes are up"
+            " topic three replicas and a min_insync below that, and run `chronos cluster rebalance`"
+            " while all nodes are up"
         )
 
 

@@ -33,7 +33,7 @@ async def sick_nodes(controller: Controller) -> list[Problem]:
     unsteady = [
         ProblemKind.NODE_UNSTEADY.problem(
             f"node {node} failed {failures} times in the last hour, and gets its partitions back"
-            f" if it stays well for {ceil(left_s)} s more; check its log, memory and CPU limits",
+            f" if it stays well for {ceil(left_s)} s more; check its log, network, memory and CPU limits",
             node=node,
         )
         for node, (failures, left_s) in sorted(controller.unsteady().items())
