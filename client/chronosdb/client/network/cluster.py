@@ -388,14 +388,14 @@ class Cluster:
         """
         if not self.clustered:
             return await reply.wait(expected)
-        wait_s = SLOW_RESPONSE_S
+        with anyio.move_on_after(SLOW_RESPONSE_S):
+            return await reply.wait(expected)
         while True:
-            with anyio.move_on_after(wait_s):
-                return await reply.wait(expected)
-            wait_s = LEADER_POLL_S
             await self.refresh(partition.topic)
             if error := self.deposed_error(partition, target, reply):
                 raise error
+            with self.leaders.until_change(LEADER_POLL_S):
+                return await reply.wait(expected)
 
     def deposed_error(
         self, partition: Partition, target: Connection, reply: ResponseFuture

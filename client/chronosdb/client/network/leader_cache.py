@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, NamedTuple
+
+import anyio
 
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
@@ -38,6 +41,17 @@ class LeaderCache:
         self._topics: dict[str, _Topic] = {}
         #: Fires when a topic's leaders have changed.
         self.changed = Signal()
+        self._until_change: dict[anyio.CancelScope, None] = {}
+
+    @contextmanager
+    def until_change(self, timeout_s: float) -> Iterator[None]:
+        """Leave the block when a topic's leaders change, or after a timeout."""
+        with anyio.move_on_after(timeout_s) as scope:
+            self._until_change[scope] = None
+            try:
+                yield
+            finally:
+                del self._until_change[scope]
 
     def of(self, partition: Partition) -> str:
         """Return the address of a partition's leader, or "" if it is unknown."""
@@ -76,6 +90,8 @@ class LeaderCache:
         if tuple(topic.leaders) == (() if known is None else known.leaders):
             return False
         self.changed.fire()
+        for scope in self._until_change:
+            scope.cancel()
         return True
 
     def forget(self, topic: str) -> None:
