@@ -33,7 +33,8 @@ class Cost:
 
     #: The longest time from a publish to its ack, with the client's retries.
     wait_s: float = 0.0
-    #: The elections of each partition, other than returns to a more preferred replica.
+    #: The elections of each partition, other than returns to a more preferred replica, and moves
+    #: away from a node that earlier faults had left unsteady.
     elections: Counter[int] = field(default_factory=Counter)
 
     @property
@@ -113,6 +114,8 @@ class Probe:
     async def _watch_leaders(self, cost: Cost) -> None:
         #: The epoch and the leader that each partition had last.
         known: dict[int, tuple[int, str]] = {}
+        modes = [one.node.mode for one in self._world.computers if one.serves]
+        unsteady = {name for mode in modes for name in mode.controller.unsteady()}
         while True:
             check_deliverers(self._world)
             view = self._world.metadata_view()
@@ -124,7 +127,7 @@ class Probe:
                     known[partition] = epoch, leader
                     rank = topic.replicas[partition].index
                     has_returned = rank(leader) < rank(former)
-                    cost.elections[partition] += not has_returned
+                    cost.elections[partition] += not (has_returned or former in unsteady)
             await trio.sleep(_SAMPLE_S)
 
 
