@@ -26,8 +26,9 @@ logger = logging.getLogger(__name__)
 _ROUND_S: Final = 0.25
 #: Urgent leadership transfers per round.
 _URGENT_MAX: Final = 64
-#: The partitions of a round pause together, so one takes only this share of those that still serve.
-_SERVING_SHARE: Final = 1 / 8
+#: The partitions of a round pause together. If they still serve, it takes only this share of the
+#: cluster's partitions, so that a node of three needs eight rounds.
+_SERVING_SHARE: Final = 1 / 24
 _SERVING_MIN: Final = 2
 #: Interval between attempts to change the voters or the Raft leader.
 _VOTES_S: Final = 2.0
@@ -104,7 +105,8 @@ class Reassigner:
         await alter(self._metadata, [*placements, *steps.changes])
         urgent = self._urgent_transfers(view, eligibility, steps.transfers)
         # Returns are paced by the rounds' interval, which does not hold during a long handover.
-        count = min(_URGENT_MAX, max(_SERVING_MIN, round(len(urgent) * _SERVING_SHARE)))
+        partitions = sum(topic.partitions for topic in view.topics.values())
+        count = min(_URGENT_MAX, max(_SERVING_MIN, round(partitions * _SERVING_SHARE)))
         if any(must_step_down(one, eligibility) for one in urgent):
             count = _URGENT_MAX
         has_more = len(urgent) > count
