@@ -277,3 +277,29 @@ async def test_a_pull_asks_only_the_partitions_that_have_events(autojump_clock, 
         await publish(api, 1, after=1)
         assert len(await pull(api, limit=9, wait=2)) == 1
     assert len(asked) == 1
+
+
+async def test_small_pulls_share_turns_again_after_they_have_queued_behind_large_ones(
+    autojump_clock,
+):
+    turns = 0
+    received = []
+
+    async def pull_repeatedly(times, limit):
+        for _ in range(times):
+            received.extend(await pull(api, limit=limit))
+
+    async with broker(autojump_clock) as node:
+        api = Api(node)
+        await api.put("/topics/t", partitions=1)
+        await pull(api)
+        await publish(api, 400)
+        await pull_repeatedly(1, 1)
+        async with trio.open_nursery() as nursery:
+            for times, limit in [(2, 40), *[(10, 1)] * 30]:
+                nursery.start_soon(pull_repeatedly, times, limit)
+            while nursery.child_tasks and turns < 1000:
+                await trio.lowlevel.checkpoint()
+                turns += 1
+    assert len(set(ids(received))) == 381
+    assert turns < len(received) / 2

@@ -56,7 +56,10 @@ class PullMember:
         self._group = request.group
         self._frames: list[m.Deliver] = []
         self._nbytes = 0
-        self._taking = trio.Semaphore(1)
+        #: Whether a pull is taking events. The first pull of the queue waits in `_next`.
+        self._is_taking = False
+        self._queue = trio.Lock()
+        self._next = trio.lowlevel.ParkingLot()
         self._waiters = trio.lowlevel.ParkingLot()
         #: The current wait of each node.
         self._watches: dict[str, trio.CancelScope] = {}
@@ -111,10 +114,9 @@ class PullMember:
         member = self.subscription
         worker = request.worker
         await trio.lowlevel.checkpoint_if_cancelled()
-        if not self._taking.value:
-            await self._taking.acquire()
-        else:
-            self._taking.acquire_nowait()
+        if self._is_taking:
+            await self._wait_for_turn()
+        self._is_taking = True
         frames = self._frames
         try:
             if worker and request.serial:
@@ -137,8 +139,19 @@ class PullMember:
             if is_large:
                 await trio.lowlevel.cancel_shielded_checkpoint()
         finally:
-            self._taking.release()
+            self._is_taking = False
+            self._next.unpark()
         return frames
+
+    async def _wait_for_turn(self) -> None:
+        """Wait until no pull is taking events.
+
+        A new pull passes this queue if none is. Otherwise the queue would never empty under load,
+        and would admit one pull in each turn of the event loop, whose ack then shares no commit.
+        """
+        async with self._queue:
+            while self._is_taking:
+                await self._next.park()
 
     def _take_at_hand(self) -> bool:
         """Lease the events that are in memory, and tell whether to wait for further ready ones."""
