@@ -99,15 +99,11 @@ def _column_names(output: str) -> list[str]:
     return [name.strip() for name in heading.split("┃")]
 
 
-#: The next `make bench` records these for the first time.
-NOT_YET_RECORDED = {"pause", "results"}
-
-
 def test_make_bench_records_exactly_the_published_tables():
     tables = read_record(MEASURED / "bench.json").tables
     published = {(table.piece, result.case) for table in tables for result in table.results}
     measured = {(piece.name, case.name) for piece in headline.pieces() for case in piece.cases}
-    assert {piece for piece, _ in measured - published} <= NOT_YET_RECORDED
+    assert measured <= published
     # Those cases exist only where PostgreSQL is installed.
     assert [case for _, case in published - measured if "PostgreSQL" not in case] == []
 
