@@ -68,6 +68,7 @@ from chronosdb.client.results import (
     StoredEvent,
     Story,
 )
+from chronosdb.client.runtime.log import log
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
@@ -225,7 +226,7 @@ class Client:
         if reply.created and (warning := window_warning(name, checked, reply.topic.settings)):
             warnings.warn(warning, RetentionWarning, stacklevel=2)
         if warning := insync_warning(name, reply.topic.settings, checked):
-            warnings.warn(warning, UserWarning, stacklevel=2)
+            log.warning("%s", warning)
         return reply.topic
 
     async def update_topic(
@@ -255,7 +256,7 @@ class Client:
         if warning := window_warning(name, changes, reply.topic.settings):
             warnings.warn(warning, RetentionWarning, stacklevel=2)
         if warning := insync_warning(name, reply.topic.settings, [*changes, *names]):
-            warnings.warn(warning, UserWarning, stacklevel=2)
+            log.warning("%s", warning)
         return reply.topic
 
     async def split_topic(

@@ -186,7 +186,6 @@ async def test_followers_keep_ids_for_a_longer_dedup_window(autojump_clock):
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:topic t has min_insync")
 async def test_the_dead_letter_topic_follows_up_and_down(autojump_clock):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
         for name in ("t", "t.dlq"):

@@ -41,8 +41,7 @@ async def test_a_machine_with_two_replicas_in_the_isr_is_given_up_at_once(autoju
 
 async def test_a_removal_names_the_min_insync_that_it_waits_for(autojump_clock, caplog):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
-        with pytest.warns(UserWarning, match="min_insync"):
-            await db.create_topic("t", replication=3, min_insync=3)
+        await db.create_topic("t", replication=3, min_insync=3)
         await nodes["n3"].kill()
         await trio.sleep(5)
         assert not await removed(db, "n3", 5)

@@ -5,8 +5,6 @@ import pytest
 from chronosdb.common.durability import insync_warning
 from tests.support.http_api import Api
 
-WARNING = "topic t has min_insync 3, but .* --set acks=all"
-
 
 @pytest.mark.parametrize(
     ("settings", "is_warned"),
@@ -25,14 +23,20 @@ def test_only_a_value_above_a_majority_needs_all_acks(settings, is_warned):
 
 
 @pytest.mark.long
-async def test_the_library_warns_at_each_change_of_durability_that_leaves_it_so(nodes):
+@pytest.mark.filterwarnings("error")
+async def test_the_library_logs_each_change_of_durability_that_leaves_it_so(nodes, caplog):
+    def count():
+        own = [one.message for one in caplog.records if one.name == "chronosdb.client"]
+        return sum("--set acks=all" in message for message in own)
+
     async with nodes.library() as db:
-        with pytest.warns(UserWarning, match=WARNING):
-            await db.create_topic("t", min_insync=3)
+        await db.create_topic("t", min_insync=3)
+        assert count() == 1
         await db.update_topic("t", max_attempts=2)
         await db.update_topic("t", acks="all")
-        with pytest.warns(UserWarning, match=WARNING):
-            await db.update_topic("t", reset=["acks"])
+        assert count() == 1
+        await db.update_topic("t", reset=["acks"])
+        assert count() == 2
 
 
 @pytest.mark.long
