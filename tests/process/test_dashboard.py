@@ -128,7 +128,7 @@ def start_acked(events):
     while not (found := events.poll(1, reserve=True)):
         assert now_ms() < deadline_ms
         time.sleep(0.05)
-    assert found[0].start(ack=True)
+    assert found[0].start(ack=True, will_report=True)
     return found[0]
 
 

@@ -1287,7 +1287,7 @@ async def statuses(db: Client, site: Site, era: str) -> None:
             (await start("erased")).report("succeeded", result=ERASED + era)
             await db.wait(topic, "erased", key="erased")
             await db.erase(topic, key="erased")
-            await (await start("lost")).start(ack=True)
+            await (await start("lost")).start(ack=True, will_report=True)
     await db.wait(topic, "lost" if era == "old" else "unknown")
     while era == "old" and not (await db.erasure_status(topic)).done:
         await asyncio.sleep(0.1)

@@ -13,10 +13,10 @@ def leader(node):
     return node.node.mode.partition_manager.open_partitions()[0]
 
 
-async def start_acked(events):
+async def start_acked(events, *, will_report=True):
     await trio.sleep(0.1)
     [event] = await events.poll(1, reserve=True)
-    assert await event.start(ack=True)
+    assert await event.start(ack=True, will_report=will_report)
     return event
 
 

@@ -6,7 +6,6 @@ import pytest
 import trio
 
 from chronosdb.client import InvalidArgument
-from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.node.fired.reports import Reports
 from chronosdb.wire.statuses import ENDINGS, STATUSES
 from tests.node.fired.reporting import MOVES, STAYS, abandon, leader, start_acked
@@ -92,7 +91,7 @@ async def test_the_successes_of_quick_jobs_share_their_requests(db, monkeypatch)
     async with consume(db, reserves=True) as events:
         await trio.sleep(0.1)
         for event in await events.poll(20, reserve=True):
-            await event.start(ack=True)
+            await event.start(ack=True, will_report=True)
             event.report("succeeded")
     assert await status(db, "t") == "succeeded"
     assert len(requests) <= 3
@@ -175,7 +174,7 @@ async def test_an_early_ack_that_an_outage_delays_is_no_success(node):
             await trio.sleep(0.1)
             [event] = await events.poll(1, reserve=True)
             leader(node).pause_writes(True)
-            assert await event.start(ack=True)
+            assert await event.start(ack=True, will_report=True)
             await node.crash()
             await node.start()
             await trio.sleep(10)
@@ -185,17 +184,27 @@ async def test_an_early_ack_that_an_outage_delays_is_no_success(node):
             assert await status(db) == "succeeded"
 
 
-async def test_an_older_workers_early_ack_leaves_its_job_unknown(db, monkeypatch):
-    send = CommitSender._send
-    monkeypatch.setattr(
-        CommitSender, "_send", lambda *given, **rest: send(*given, **rest | {"is_early": None})
-    )
-    await queue_up(db, "ab")
-    async with consume(db, reserves=True) as events:
-        await start_acked(events)
-        (await start_acked(events)).report("failed")
+async def test_an_early_ack_that_promises_no_report_is_never_lost(node, db):
+    await queue_up(db, "a")
+    async with node.library() as other, consume(other, reserves=True) as events:
+        await start_acked(events, will_report=False)
     await trio.sleep(AWAY_S)
-    assert [await status(db, name) for name in "ab"] == ["unknown", "failed"]
+    assert await status(db) == "unknown"
+
+
+@pytest.mark.parametrize("ending", ["succeeded", "failed"])
+@pytest.mark.parametrize("in_background", [False, True])
+async def test_a_report_that_was_not_promised_counts_too(db, ending, in_background):
+    await queue_up(db, "a")
+    async with consume(db, reserves=True) as events:
+        if in_background:
+            event = await anext(events)
+            event.ack_early(will_report=False)
+        else:
+            event = await start_acked(events, will_report=False)
+        assert await status(db) == "unknown"
+        event.report(ending)
+    assert await status(db) == ending
 
 
 async def test_a_transaction_without_effects_is_no_early_ack(db):

@@ -147,7 +147,7 @@ async def test_a_lost_job(clock):
         ):
             await trio.sleep(0.1)
             [event] = await events.poll(1, reserve=True)
-            assert await event.start(ack=True)
+            assert await event.start(ack=True, will_report=True)
         await trio.sleep(30)
         assert fired([{"a": before}, *[{"a": await page_of(node)}] * 2], 60) == {"JobsLost"}
 

@@ -47,8 +47,8 @@ _MERGED_BYTES: Final = 1024 * 1024
 _REFUSALS: Final = (AuthError, Conflict, InvalidArgument, NotFound, Overloaded)
 
 
-#: A connection, a partition, and whether the jobs are acked before they start.
-_Key: TypeAlias = tuple[Attachment, Source, bool]
+#: A connection, a partition, and `Commit.is_early`.
+_Key: TypeAlias = tuple[Attachment, Source, bool | None]
 
 
 class _Refused(Exception):
@@ -87,7 +87,7 @@ class CommitSender:
     _queues: dict[_Key, deque[_Merged]] = field(default_factory=dict)
 
     async def commit(
-        self, slices: Sequence[Slice], effects: EffectList, *, is_early: bool = False
+        self, slices: Sequence[Slice], effects: EffectList, *, is_early: bool | None = False
     ) -> m.Committed:
         """Commit the ack of deliveries together with effects; see `Delivery.transaction`."""
         if self.cluster.closed:
@@ -127,7 +127,7 @@ class CommitSender:
             for merged in self._queues.pop(key):
                 merged.done.set()
 
-    async def _send_merged(self, merged: _Merged, *, is_early: bool) -> None:
+    async def _send_merged(self, merged: _Merged, *, is_early: bool | None) -> None:
         """Send a merged request, and wake its callers with the outcome."""
         try:
             if merged.parts:
@@ -143,7 +143,7 @@ class CommitSender:
             merged.done.set()
 
     async def _send(
-        self, parts: Mapping[EffectList, Sequence[Slice]], *, is_early: bool, is_merged: bool
+        self, parts: Mapping[EffectList, Sequence[Slice]], *, is_early: bool | None, is_merged: bool
     ) -> m.Committed:
         """Send one commit with retries. All attempts have the same id, so it is applied once.
 

@@ -34,7 +34,7 @@ class Settler(Protocol):
     async def claim(self, event: Slice) -> bool:
         """Tell the node that a reserved event is about to start, and return whether it may."""
 
-    async def ack_if_leased(self, event: Slice) -> bool:
+    async def ack_if_leased(self, event: Slice, *, will_report: bool) -> bool:
         """Ack a delivery if its lease still holds, and return whether its work may start."""
 
     async def ack(self, slices: Sequence[Slice]) -> None:
@@ -171,7 +171,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
                 await self._settler.await_stops()
         return self.stop_requested
 
-    async def start(self, *, ack: bool = False) -> bool:
+    async def start(self, *, ack: bool = False, will_report: bool = False) -> bool:
         """Begin the work on an event from `poll(reserve=True)`, and return whether to go on.
 
         It returns False, and gives the event up, if the lease has ended, as it does with a lost
@@ -179,8 +179,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
         With `ack`, the event is first acknowledged on condition that its lease still holds, so only
         one consumer ever starts it. If no node answers within the client's timeout, the work may
-        start too, and the ack is retried in the background. The job is then "running" until `report`
-        ends it, and "lost" if this client is gone before that.
+        start too, and the ack is retried in the background. The job is then "unknown" until a
+        `report`. With `will_report`, it is "running" instead, and "lost" if this client is gone first.
         """
         chunk = self._chunk
         if not chunk.is_leased(self._index):
@@ -190,7 +190,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             self._settler.release(self._slice, "released", "unstarted")
             return False
         if ack:
-            return await self._settler.ack_if_leased(self._slice)
+            return await self._settler.ack_if_leased(self._slice, will_report=will_report)
         return self._start_locally(is_unexpired=True) or await self._settler.claim(self._slice)
 
     def _start_locally(self, *, is_unexpired: bool = False) -> bool:
@@ -234,8 +234,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def ack_early(self, *, will_report: bool = True) -> None:
         """Do as `ack_nowait`, without saying that the job has succeeded.
 
-        The job is "running" until `report` ends it, as after `start(ack=True)`. If its end will not
-        be known, pass `will_report=False`, and it is "unknown".
+        The job is "running" until `report` ends it, and "lost" if this client is gone first. If its
+        end may not be reported, pass `will_report=False`, and it is "unknown".
         """
         self._report(Ending("running" if will_report else "unknown"))
 

@@ -48,19 +48,25 @@ class RunningJobs:
         self._cluster = cluster
         self._tasks = tasks
         self._jobs: WeakKeyDictionary[Chunk, _Jobs] = WeakKeyDictionary()
+        #: The jobs that were acked early, and of which the nodes expect no report.
+        self._unfollowed: WeakKeyDictionary[Chunk, set[int]] = WeakKeyDictionary()
         self._has_task = self._has_changes = self._has_warned = False
         self._changed = Signal()
         #: The partitions that have a request in flight.
         self._sending: set[tuple[Origin, Source]] = set()
 
-    def start(self, origin: Origin, event: Slice) -> None:
+    def start(self, origin: Origin, event: Slice, *, will_report: bool) -> None:
         """Note that a job runs after its ack."""
-        self._of(origin, event.chunk).early.add(event.start)
+        if will_report:
+            self._of(origin, event.chunk).early.add(event.start)
+        else:
+            self._unfollowed.setdefault(event.chunk, set()).add(event.start)
 
     def is_early(self, event: Slice) -> bool:
         """Tell whether a job runs after its ack."""
         jobs = self._jobs.get(event.chunk)
-        return jobs is not None and event.start in jobs.early
+        is_followed = jobs is not None and event.start in jobs.early
+        return is_followed or event.start in self._unfollowed.get(event.chunk, ())
 
     def set_progress(self, origin: Origin, event: Slice, text: str) -> None:
         """Have a job's progress sent soon."""

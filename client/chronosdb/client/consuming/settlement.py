@@ -89,11 +89,13 @@ class Settlement:
         chunk.reserved.discard(index)
         return bool(await self.claim_all([event], deadline_s))
 
-    async def ack_if_leased(self, event: Slice) -> bool:
+    async def ack_if_leased(self, event: Slice, *, will_report: bool) -> bool:
         """Acknowledge an event unless its lease has ended; see `Delivery.start`."""
         event.chunk.reserved.discard(event.start)
         try:
-            await self._transactor.sender.commit((event,), EffectList(), is_early=True)
+            await self._transactor.sender.commit(
+                (event,), EffectList(), is_early=will_report or None
+            )
         except ChronosError as error:
             if not error.retryable:
                 self.release(event, "released", "unstarted")
@@ -103,11 +105,11 @@ class Settlement:
             # The ack may have been committed, and then nobody else would run the event. So let it
             # start.
             logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
-            self._finish(event, Ending("running"))
+            self._finish(event, Ending("running" if will_report else "unknown"))
         else:
             self._settle((event,))
         event.chunk.started_s[event.start] = self._now()
-        self._reporting.running.start(self._reporting.origin, event)
+        self._reporting.running.start(self._reporting.origin, event, will_report=will_report)
         return True
 
     async def ack(self, slices: Sequence[Slice]) -> None:
@@ -167,8 +169,9 @@ class Settlement:
             self.ack_soon(event)
         else:
             self._finish(event, ending)
-            if ending.ended_as == "running":
-                running.start(self._reporting.origin, event)
+            if ending.ended_as in {"running", "unknown"}:
+                will_report = ending.ended_as == "running"
+                running.start(self._reporting.origin, event, will_report=will_report)
 
     def _finish(self, event: Slice, ending: Ending) -> None:
         self._reporting.finish(event, ending, self._now(), partial(self._settle, (event,)))

@@ -130,10 +130,12 @@ class SyncDelivery:
         """Decode the payload as JSON; raise ValueError if it is not JSON."""
         return self._delivery.json()
 
-    def start(self, *, ack: bool = False) -> bool:
+    def start(self, *, ack: bool = False, will_report: bool = False) -> bool:
         """Begin the work on a reserved event, and return whether to go on; see `Delivery.start`."""
         started = not ack and self._delivery._start_locally()  # noqa: SLF001 - not public
-        return started or self._bridge.call(partial(self._delivery.start, ack=ack))
+        return started or self._bridge.call(
+            partial(self._delivery.start, ack=ack, will_report=will_report)
+        )
 
     def ack(self) -> None:
         """Acknowledge the event and wait until the ack is durable; see `Delivery.ack`."""

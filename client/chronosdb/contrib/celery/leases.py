@@ -320,7 +320,7 @@ class Leases:
         lease.started = True
         event = lease.event
         try:
-            may_start = event.start(ack=ack)
+            may_start = event.start(ack=ack, will_report=True)
         except ChronosError as error:
             log.warning("message %r is not started, and may return: %r", event.message_id, error)
             may_start = False

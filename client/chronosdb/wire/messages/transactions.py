@@ -80,7 +80,8 @@ class Commit(Request[Committed], frozen=True, array_like=True, tag=141):
     leases: memoryview
     token: RequestToken
     effects: AllEffects
-    #: Whether the jobs are about to start, and will report their ends. Clients before 0.12.0 omit it.
+    #: Whether the jobs are about to start, and will report their ends. None is as from a client
+    #: before 0.12.0: without effects, from a member that `reserves`, it leaves them "unknown".
     is_early: bool | None = None
     #: The results of some of the jobs, by position. This needs feature level 9.
     results: Annotated[dict[Count, ResultJson], Meta(max_length=MAX_TRANSACTION_TOPICS)] = field(

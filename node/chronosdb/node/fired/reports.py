@@ -89,7 +89,7 @@ class Reports:
             raise InvalidArgument(f"a transaction acks at most {_EARLY_JOBS} jobs early")
         if worker is None or leader.feature_level < FeatureLevel.V9 or (is_early and is_batch):
             return []
-        # An older worker reports no success, so nothing more will be known of most of its jobs.
+        # A worker that has promised no report may never send one.
         status = "running" if request.is_early else "unknown" if is_early else "succeeded"
         reported = [
             m.Reported(at, attempt, status, 0, None, was_acked=True, result_json=text)

@@ -58,7 +58,7 @@ class TransactionOperations(BaseSession):
         leader = await self._partition(request.topic, request.partition)
         opened = leader.deliveries.opened_group(group)
         is_early = request.is_early
-        if is_early is None:  # An older client does not say whether this is `start(ack=True)`.
+        if is_early is None:  # This may be `start(ack=True)`, without the promise of a report.
             is_early = member is not None and member.reserves and not request.effects
         notes = []
         if opened and member and (member.topic, member.group) == (request.topic, group):
