@@ -83,6 +83,17 @@ async def test_a_report_can_follow_an_early_ack_in_the_background_at_once(db):
     assert await status(db) == "succeeded"
 
 
+@pytest.mark.parametrize("is_early", [False, True])
+async def test_a_worker_can_correct_a_success_that_has_no_result(db, is_early):
+    await queue_up(db, "a")
+    async with consume(db, reserves=is_early) as events:
+        event = await start_acked(events) if is_early else await anext(events)
+        event.report("succeeded")
+        await trio.sleep(1)
+        event.report("failed")
+    assert await status(db) == "failed"
+
+
 async def test_the_successes_of_quick_jobs_share_their_requests(db, monkeypatch):
     requests = []
     take = Reports.take

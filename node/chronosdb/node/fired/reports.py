@@ -301,9 +301,10 @@ def _has_ended(one: m.Reported, last: Mark) -> bool:
     """Tell whether an attempt has its ending already, which a further report does not replace."""
     if last.noted[0] != one.attempt or last.outcome not in ENDINGS:
         return False
-    adds_result = last.outcome == "succeeded" and one.result_json and not last.has_result
-    # Version 0.11.0 lets a worker correct the kind of its failure.
-    return not (adds_result or {last.outcome, one.ended_as} <= set(FAILED_OUTCOMES))
+    is_bare_success = last.outcome == "succeeded" and not last.has_result
+    if one.ended_as in FAILED_OUTCOMES:  # Version 0.11.0 lets a worker correct itself in this way.
+        return not (is_bare_success or last.outcome in FAILED_OUTCOMES)
+    return not (is_bare_success and one.result_json)
 
 
 def _run(one: m.Reported) -> Run:
