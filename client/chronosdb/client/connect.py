@@ -105,7 +105,7 @@ async def connect(
         client = Client(Cluster(nodes, retry, tasks), tasks, seams)
         try:
             yield client
-            await client._reports.flush()  # noqa: SLF001 - not public
+            await client._reports.close()  # noqa: SLF001 - not public
         finally:
             await nodes.close()
     client._left_failures.check()  # noqa: SLF001 - not public

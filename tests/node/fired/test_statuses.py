@@ -195,6 +195,20 @@ async def test_an_early_ack_that_an_outage_delays_is_no_success(node):
             assert await status(db) == "succeeded"
 
 
+@pytest.mark.parametrize(("reports_again", "expected_s"), [(False, 0), (True, 2)])
+async def test_a_client_closes_without_a_second_wait_for_a_report(node, reports_again, expected_s):
+    async with node.library(timeout_s=2) as db:
+        await queue_up(db, "a")
+        async with consume(db) as events:
+            event = await anext(events)
+            await node.crash()
+            event.ack_early()
+        if reports_again:
+            event.report("failed")
+        closing_s = trio.current_time()
+    assert trio.current_time() - closing_s == pytest.approx(expected_s, abs=0.5)
+
+
 async def test_an_early_ack_that_promises_no_report_is_never_lost(node, db):
     await queue_up(db, "a")
     async with node.library() as other, consume(other, reserves=True) as events:

@@ -61,6 +61,8 @@ class Reports:
         self._queues: dict[_Lane, deque[tuple[m.Reported, Then | None]]] = {}
         self._nbytes = 0
         self._drained = Signal()
+        #: Whether `flush` has timed out, and no report has been added or sent since.
+        self._is_overdue = False
         #: The reports that were given up since the last warning, and when the next may follow.
         self._lost = 0
         self._warn_at_s = -float("inf")
@@ -79,6 +81,7 @@ class Reports:
             if then is not None:
                 then(False)
             return
+        self._is_overdue = False
         is_urgent = then is not None or attempt.ended_as in FAILED_OUTCOMES
         lane = _Lane(
             origin, source, "results" if attempt.result_json else "urgent" if is_urgent else "plain"
@@ -97,7 +100,13 @@ class Reports:
             while any(origin in {None, lane.origin} for lane in self._queues):
                 await self._drained.wait()
             return
+        self._is_overdue = True
         log.warning("outcomes were not confirmed in time, so stories may lack them")
+
+    async def close(self) -> None:
+        """Do as `flush`, unless the same reports have already been waited for in vain."""
+        if not self._is_overdue:
+            await self.flush()
 
     async def _drain(self, lane: _Lane) -> None:
         queue = self._queues[lane]
@@ -110,6 +119,7 @@ class Reports:
                 nbytes += _size(batch[-1][0])
             needs_ack = await self._send(lane, [attempt for attempt, _ in batch])
             self._nbytes -= nbytes
+            self._is_overdue = False
             for _, then in batch:
                 if then is not None:
                     then(needs_ack)
