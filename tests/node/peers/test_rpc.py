@@ -129,6 +129,25 @@ async def test_losing_the_inbound_connection_fails_pending_requests(autojump_clo
         assert await a.request("b", "echo", b"!") == b"a!"
 
 
+async def test_a_request_fails_if_its_response_is_dropped_while_the_peer_connects(autojump_clock):
+    async with _two(autojump_clock) as (a, b, _):
+        link, _ = b._peers._links["a"]
+        open_bulk = link._open_bulk
+        is_half_open = trio.Event()
+
+        async def open_bulk_late(*arguments):
+            is_half_open.set()
+            await trio.sleep(0.1)
+            return await open_bulk(*arguments)
+
+        link._open_bulk = open_bulk_late
+        a._peers._listener.drop("b")
+        await is_half_open.wait()
+        await trio.sleep(0.01)
+        with trio.fail_after(0.2), pytest.raises(RpcFailed):
+            await a.request("b", "echo", b"")
+
+
 async def test_concurrent_requests_per_peer_are_limited(autojump_clock):
     async with _two(autojump_clock) as (a, b, _), trio.open_nursery() as nursery:
         for _ in range(512):

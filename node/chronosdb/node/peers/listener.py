@@ -62,7 +62,8 @@ class ListenerContext:
     random_bytes: Callable[[int], bytes]
     #: The handler of each channel.
     handlers: dict[int, Handler]
-    #: Called for each new authenticated connection, before its first frame is delivered.
+    #: Called for each new authenticated connection, and again before its first frame is delivered.
+    #: The peer drops its frames until then, because it is still opening its bulk connection.
     on_connected: Callable[[str], None]
     #: Called when such a connection has ended.
     on_closed: Callable[[], None]
@@ -180,16 +181,20 @@ class Listener:
         opener = Opener(keys.dialler)
         sealer = Sealer(keys.acceptor)
         handlers = self._context.handlers
+        is_new = not is_bulk
         is_pinged = False
         pinged_s = trio.current_time()
 
         def received(data: bytes | bytearray | memoryview) -> bool:
             """Deliver the complete frames; return False if it is time to send a ping."""
-            nonlocal is_pinged
+            nonlocal is_new, is_pinged
             reader.receive(data)
             # A cancelled task runs until its next checkpoint: it must not deliver until then.
             while self._current.get(place) is scope and (frame := reader.next_frame()) is not None:
                 channel, body = opener.open(frame)
+                if is_new:
+                    is_new = False
+                    self._context.on_connected(peer)
                 if channel == Channel.PING:
                     is_pinged = True
                 elif channel in handlers:

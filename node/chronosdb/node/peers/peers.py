@@ -86,9 +86,9 @@ class Peers:
         self._watchers.append((on_up, on_down))
 
     def watch_inbound(self, on_connected: Callable[[str], None]) -> None:
-        """Register a callback that runs whenever a peer connects to this node.
+        """Register a callback that runs when a peer connects to this node, and at its first frame.
 
-        A new connection means that frames sent on the previous one may have been lost.
+        Either means that the peer's earlier frames may have been lost.
         """
         self._inbound_watchers.append(on_connected)
 
