@@ -59,6 +59,18 @@ async def test_a_leader_with_a_sick_disk_steps_aside_until_it_recovers(clock, di
 
 
 @pytest.mark.long
+async def test_a_handover_takes_few_rounds_if_all_disks_are_slow(clock, disks):
+    async with cluster(clock) as nodes:
+        await nodes.topic(partitions=48)
+        controller = await nodes.raft_leader()
+        leaving = next(node for node in nodes.running if node is not controller)
+        for node in nodes.running:
+            disks.slow(node, 0.1, 20)
+        with trio.fail_after(2.5):
+            assert await leaving.mode.heartbeats.resign()
+
+
+@pytest.mark.long
 async def test_a_drained_raft_leader_does_not_wait_for_a_successor_whose_disk_hangs(clock, disks):
     async with cluster(clock) as nodes, nodes.library() as db:
         await nodes.topic()

@@ -30,6 +30,8 @@ _URGENT_MAX: Final = 64
 #: cluster's partitions, so that a node of three needs eight rounds.
 _SERVING_SHARE: Final = 1 / 24
 _SERVING_MIN: Final = 2
+#: After a round that took longer, as on slow disks or links, the next takes all that it can.
+_SLOW_ROUND_S: Final = 0.25
 #: Interval between attempts to change the voters or the Raft leader.
 _VOTES_S: Final = 2.0
 
@@ -74,6 +76,8 @@ class Reassigner:
         #: The time of the next voter check, and the last error that was logged.
         self._votes_s = 0.0
         self._why = ""
+        #: Whether the last round had urgent transfers, and was slow.
+        self._was_slow = False
 
     async def run(self) -> None:
         """Periodically advance reassignments while this node is the controller, until cancelled."""
@@ -104,20 +108,31 @@ class Reassigner:
         steps = reassignment_plan.next_steps(view, eligibility, self._options.moves_in_flight)
         await alter(self._metadata, [*placements, *steps.changes])
         urgent = self._urgent_transfers(view, eligibility, steps.transfers)
+        count = self._round_size(view, eligibility, urgent)
         # Returns are paced by the rounds' interval, which does not hold during a long handover.
-        partitions = sum(topic.partitions for topic in view.topics.values())
-        count = min(_URGENT_MAX, max(_SERVING_MIN, round(partitions * _SERVING_SHARE)))
-        if any(must_step_down(one, eligibility) for one in urgent):
-            count = _URGENT_MAX
         has_more = len(urgent) > count
         returns = [] if has_more else self._returns(view, eligibility, settled)
         leaderships = [*urgent[:count], *returns]
+        began_s = trio.current_time()
         ready = await self._transfers.prepare(leaderships, eligibility)
         if ready:
             await self._controller.elections.elect(ready, eligibility)
+        self._was_slow = bool(urgent) and trio.current_time() > began_s + _SLOW_ROUND_S
         if not (moves or placements or steps.changes or leaderships):
             self._seen = inputs
         return has_more and bool(ready) and self._metadata.view is not view
+
+    def _round_size(
+        self,
+        view: ClusterView,
+        eligibility: LeaderEligibility,
+        urgent: Sequence[PartitionLeadership],
+    ) -> int:
+        """Return how many of the urgent transfers this round may take."""
+        if self._was_slow or any(must_step_down(one, eligibility) for one in urgent):
+            return _URGENT_MAX
+        partitions = sum(topic.partitions for topic in view.topics.values())
+        return min(_URGENT_MAX, max(_SERVING_MIN, round(partitions * _SERVING_SHARE)))
 
     def _automatic_moves(self, view: ClusterView, settled: frozenset[str]) -> list[Move]:
         """Plan a rebalance for new nodes, or for partitions that are crowded into few domains.
