@@ -95,12 +95,13 @@ async def test_the_events_of_a_late_answer_come_again_without_losing_an_attempt(
     assert {one["attempt"] for one in again} == {1}
 
 
-async def test_pulls_wait_for_a_leader_that_has_proved_to_be_slow(nodes):
+@pytest.mark.parametrize("pause_s", [0.1, 15])
+async def test_pulls_wait_for_a_leader_that_has_proved_to_be_slow(nodes, pause_s):
     api, events, others = await with_a_silent_leader(nodes)
     cuts = set(nodes.hosts._cut)
     await pull(api, limit=99)
     nodes.hosts.heal()
-    await trio.sleep(0.1)
+    await trio.sleep(pause_s)
     nodes.hosts.cut(*cuts.pop())
 
     async def heal_late():
@@ -110,6 +111,18 @@ async def test_pulls_wait_for_a_leader_that_has_proved_to_be_slow(nodes):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(heal_late)
         assert len(await pull(api, limit=99)) == len(events) - len(others)
+
+
+async def test_a_slow_leader_that_has_fallen_silent_holds_up_only_one_pull(nodes):
+    api, _, _ = await with_a_silent_leader(nodes)
+    [cut] = nodes.hosts._cut
+    await pull(api, limit=99)
+    nodes.hosts.heal()
+    await trio.sleep(15)
+    nodes.hosts.cut(*cut)
+    await pull(api, limit=99)
+    with trio.fail_after(0.7):
+        await pull(api, limit=99)
 
 
 async def test_a_topic_that_cannot_commit_holds_up_no_other(nodes):

@@ -56,8 +56,10 @@ _POLL_S: Final = 0.1
 _FAILING_S: Final = 3.0
 #: A pull waits this long for one of several leaders, and then goes on to the others.
 _PATIENCE_S: Final = 0.5
-#: A leader that has answered later than that is slow, not silent. For this long, pulls wait for it.
+#: A leader that has answered later than that is slow, not silent, so the group's pulls wait for it.
+#: That ends when it fails, or sends events in time after this long.
 _SLOW_S: Final = 10.0
+_SLOW_MAX: Final = 4096
 
 #: Takes the partitions of a pull that have no leader, or whose leader has not answered.
 OnMissed: TypeAlias = Callable[[list[int]], None]
@@ -86,7 +88,8 @@ class Puller:
         self._watching = KeyedLock[GroupKey]()
         #: By leader, topic and group: the unfinished requests that their pulls have left behind.
         self._overdue = Counter[tuple[str, str, str]]()
-        self._slow_until_s: dict[str, float] = {}
+        #: By the same: when a slow leader last answered late, the oldest first.
+        self._late_s: dict[tuple[str, str, str], float] = {}
 
     async def pull(
         self, request: Pull, room: Callable[[], int], on_missed: OnMissed
@@ -275,16 +278,19 @@ class Puller:
             return (await self._request(node, request, Pulled)).frames
         key = node, request.topic, request.group
         began_s = trio.current_time()
-        is_slow = began_s < self._slow_until_s.get(node, -math.inf)
+        is_slow = key in self._late_s
         patience = trio.move_on_after(math.inf if is_slow else _PATIENCE_S)
 
         async def ask() -> list[m.Deliver]:
             try:
                 frames = (await self._request(node, request, Pulled)).frames
-                if trio.current_time() > began_s + _PATIENCE_S:
-                    self._slow_until_s[node] = trio.current_time() + _SLOW_S
+                self._note_answer(key, began_s, has_events=bool(frames))
                 for frame in frames if patience.cancel_called else ():
                     await self._request(node, _release(request, frame), LeasesLost)
+            except ChronosError:
+                self._late_s.pop(key, None)
+                raise
+            else:
                 return frames
             finally:
                 patience.deadline = math.inf  # Both tasks must agree on whether it was cancelled.
@@ -299,6 +305,16 @@ class Puller:
                 if patience.cancel_called:
                     self._count_overdue(key, 1)
         raise Timeout(f"node {node} has not answered a pull within {_PATIENCE_S} s; try again")
+
+    def _note_answer(self, key: tuple[str, str, str], asked_s: float, *, has_events: bool) -> None:
+        now_s = trio.current_time()
+        if now_s > asked_s + _PATIENCE_S:
+            self._late_s.pop(key, None)
+            self._late_s[key] = now_s
+            if len(self._late_s) > _SLOW_MAX:
+                del self._late_s[next(iter(self._late_s))]
+        elif has_events and now_s > self._late_s.get(key, math.inf) + _SLOW_S:
+            del self._late_s[key]
 
     def _count_overdue(self, key: tuple[str, str, str], change: int) -> None:
         self._overdue[key] += change
