@@ -110,23 +110,36 @@ async def test_a_reader_that_trickles_is_disconnected(way):
         assert await read(stream, MIB, MIB) < MIB
 
 
-async def test_slow_readers_give_way_to_a_page_that_waits(nursery):
+async def slow_reads_before_a_page(nursery, *sizes):
+    """Return how long a page waits behind slow readers, and whether each of them gets everything."""
     budget = Budget(16 * MIB)
     nursery.start_soon(budget.run)
-    sizes = []
+    is_whole = {}
 
     async def slow(size):
         async with connected(page_server(size, budget)) as stream:
             await stream.send_all(get("usual"))
-            sizes.append((await read(stream, size, 300 * KIB), size))
+            is_whole[size] = await read(stream, size, 300 * KIB) == size
 
     async with trio.open_nursery() as readers:
-        for size in (6 * MIB, 12 * MIB):
+        for size in sizes:
             readers.start_soon(slow, size)
-            await trio.sleep(0.1)
+            await trio.sleep(0.01)
         with await budget.turn():
-            assert 5 < trio.current_time() < 5.5
-    assert [got == size for got, size in sorted(sizes)] == [False, True]
+            waited_s = trio.current_time()
+    return waited_s, [is_whole[size] for size in sizes]
+
+
+async def test_slow_readers_give_way_to_a_page_that_waits(nursery):
+    waited_s, is_whole = await slow_reads_before_a_page(nursery, 24 * MIB, 12 * MIB)
+    assert 30 < waited_s < 30.5
+    assert is_whole == [False, True]
+
+
+async def test_a_steady_reader_keeps_its_memory_for_30_s(nursery):
+    waited_s, is_whole = await slow_reads_before_a_page(nursery, 8 * MIB, 8 * MIB + 1)
+    assert waited_s > 5
+    assert is_whole == [True, True]
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ The limit is enforced in three stages, so that a client that keeps up is served 
    not urgent, such as the pages of a listing, wait from three quarters on, which leaves room for
    consumers.
 3. While any work waits, holders that make no progress are evicted, the largest first. Once work
-   has waited for long, so are those that *give way*: slow readers of a single response.
+   has waited for long, so are those that *give way*: readers that take long over one response.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ logger = logging.getLogger(__name__)
 #: A holder makes progress by moving this many bytes, or all that it has.
 STEP_BYTES: Final = 256 * 1024
 _STALLED_S: Final = 2.0
-#: Work waits this long for holders that give way.
+#: Work waits this long for holders that give way, and each of those keeps its memory for `_KEPT_S`.
 _PATIENCE_S: Final = 5.0
+_KEPT_S: Final = 30.0
 #: The memory that is set aside for a response while it is built.
 _RESPONSE_BYTES: Final = 6 * 1024 * 1024
 #: The memory stays set aside for at most this long. A response that takes longer to build is
@@ -178,7 +179,7 @@ class Budget:
         late = [
             share
             for share in self.shares
-            if share.progress_s <= since_s or (is_overdue and share.began_s <= since_s)
+            if share.progress_s <= since_s or (is_overdue and share.began_s <= now_s - _KEPT_S)
         ]
         # Those with the least left to read are spared, so that some slow readers always finish.
         for share in sorted(late, key=lambda share: (share.progress_s > since_s, -share.nbytes)):
