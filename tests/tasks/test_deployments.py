@@ -6,8 +6,9 @@ import threading
 
 import pytest
 import trio
+from msgspec.structs import replace
 
-from chronosdb.client import AuthError, Conflict, InvalidArgument
+from chronosdb.client import AuthError, Client, Conflict, InvalidArgument, NotFound
 from chronosdb.tasks import JobFailed, Tasks
 from tests.support.feature_levels import NAMES, mixed
 from tests.support.in_process import broker
@@ -79,6 +80,18 @@ async def test_a_rate_goes_with_its_option(db):
     assert (await db.group("app.pay", "tasks")).controls.rate is None
 
 
+async def test_a_rate_of_none_lifts_the_rate(db):
+    await start(db, rate=2)
+    await start(db, rate=None)
+    assert (await db.group("app.pay", "tasks")).controls.rate is None
+
+
+async def test_a_cron_of_none_makes_no_schedule(db):
+    await start(db, cron=None, tz="Europe/Berlin")
+    with pytest.raises(NotFound):
+        await db.schedules.get("app.pay")
+
+
 async def test_a_changed_mode_names_the_remedy(db):
     await start(db)
     with pytest.raises(Conflict, match="give it a new name="):
@@ -138,6 +151,21 @@ async def test_tasks_say_that_the_nodes_are_too_old(autojump_clock):
         with pytest.raises(Conflict, match="tasks need feature level 9") as refusal:
             await start(db)
     assert problem(shlex.split(refusal.value.message.split("`")[1])) is None
+
+
+async def test_a_job_on_a_node_without_statuses_is_not_shown_as_ended(db, monkeypatch):
+    async def story(*args, real=Client.story, **options):
+        told = await real(*args, **options)
+        told.groups[:] = [replace(one, status=None) for one in told.groups]
+        return told
+
+    jobs, pay = version()
+    async with jobs.running(db, worker=False):
+        job = await pay.send(1)
+        await trio.sleep(1)
+        monkeypatch.setattr(Client, "story", story)
+        with pytest.raises(Conflict, match="too old"):
+            await job.status()
 
 
 async def test_an_old_worker_leaves_a_new_argument_to_a_new_one(db):

@@ -84,7 +84,7 @@ class Tasks:
         if self._workers:
             raise RuntimeError(f"{name} would not run: import all tasks before the worker starts")
         task: Task[..., Any] = Task(function, self._links, Declaration.of(topic, name, options))
-        if "cron" in options and task.signature.required:
+        if options.get("cron") and task.signature.required:
             raise TypeError(f"a cron job has no arguments: give those of {name} defaults")
         _add_handlers(Worker(concurrency=1), task)  # This checks the handler's options.
         self._tasks[name] = task

@@ -40,9 +40,8 @@ async def create_topic(db: Client, task: Declaration) -> TopicInfo:
         create = partial(db.create_topic, task.topic, exist_ok=True)
         try:
             topic = await create(**settings)  # type: ignore[arg-type]
-        except (
-            InvalidArgument
-        ):  # The nodes' dedup window may be longer, and their retention with it.
+        except InvalidArgument:
+            # The nodes' dedup window may be longer, and their retention with it.
             topic = await create(**task.policy)  # type: ignore[arg-type]
     with suppress(AuthError, Conflict):  # A worker creates it, or says what is wrong.
         await db.create_group(task.topic, GROUP, mode=task.options.get("mode"))
@@ -69,14 +68,14 @@ async def declare(
             return  # A user may be meant to send only some of the tasks.
         if task.topic in served:
             await _apply_policy(db, task, topic)
-        if task.topic in served and "cron" in task.options:
-            await _apply_schedule(db, task)
+        if task.topic in served and (cron := task.options.get("cron")):
+            await _apply_schedule(db, task, cron)
         if (letters := task.topic + SUFFIX) in served and letters not in topics:
             with _needs_administer(f"create {letters}", ["topic", "create", letters], {}):
                 await db.create_topic(letters, topic.partitions, exist_ok=True)
 
     await each(declare_task, list(tasks.values()))
-    timed = {topic for topic, task in tasks.items() if "cron" in task.options}
+    timed = {topic for topic, task in tasks.items() if task.options.get("cron")}
     untimed = [name for name in topics if name.startswith(f"{app}.") and name not in timed]
     await each(partial(_warn_of_schedule, db, app), untimed if served else [])
 
@@ -110,16 +109,15 @@ async def _apply_policy(db: Client, task: Declaration, topic: TopicInfo) -> None
         controls = await db.create_group(name, GROUP, mode=task.options.get("mode"))
     except Conflict as error:
         raise Conflict(f"{error.message}; to change a task's mode, give it a new name=") from None
-    if controls.handler_rate is not None and "rate" not in task.options:
+    if controls.handler_rate is not None and task.options.get("rate") is None:
         command = ["group", "update", name, GROUP, "--reset", "handler_rate"]
         with _warning(), _needs_administer(f"lift the rate of {name}", command, {}):
             await db.update_group(name, GROUP, reset=["handler_rate"])
 
 
-async def _apply_schedule(db: Client, task: Declaration) -> None:
+async def _apply_schedule(db: Client, task: Declaration, cron: str) -> None:
     name = task.topic
     stored = await _schedule(db, name)
-    cron = task.options["cron"]
     zone = zone_name(task.options.get("tz", "UTC"))
     if stored and stored.cron in {cron, standard_cron(cron)} and stored.tz == zone:
         return

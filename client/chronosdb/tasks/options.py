@@ -33,13 +33,13 @@ class TaskOptions(TypedDict, total=False):
     #: The simultaneous jobs in each process; 8 by default.
     concurrency: int
     #: The starts per second in all processes together.
-    rate: float
+    rate: float | None
     #: Under a process's own `concurrency`, the task with the highest priority goes first.
     priority: int
     #: "keyed" runs each key's jobs in order, and "fair" lets the keys take turns.
     mode: Mode
     #: When to send a job without arguments, and the time zone of that.
-    cron: str
+    cron: str | None
     tz: str | dt.tzinfo
 
 
@@ -89,10 +89,10 @@ class Declaration:
         }
         if policy["backoff_max_ms"] < first_ms:
             raise InvalidArgument(f"max_backoff of {name} must be at least its backoff")
-        if "rate" in options:
+        if options.get("rate") is not None:
             check_control("rate", options["rate"], "rate")
-        if "cron" in options:
+        if options.get("cron") is not None:
             check_timing(cron=options["cron"], tz=options.get("tz", "UTC"))
-        elif "tz" in options:
+        elif "tz" in options and "cron" not in options:
             raise InvalidArgument(f"tz of {name} has no effect without cron")
         return cls(topic, {"task": name}, policy, options)
