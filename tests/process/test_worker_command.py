@@ -115,11 +115,13 @@ async def test_failures_on_asyncio_are_logged_and_do_not_stop_the_worker(site) -
         ("shop/app.py", 2, "use shop.app:worker"),
         ("absent.app:worker", 2, "no module 'absent.app'"),
         ("json:loads", 2, "no Worker named 'loads'"),
+        ("task_app", 2, "no Worker named 'worker'; use task_app:jobs. "),
         ("broken_app:worker", 1, 'broken_app.py", line 1'),
     ],
 )
 def test_a_bad_target_is_explained(*, tmp_path, monkeypatch, capsys, target, code, message) -> None:
     (tmp_path / "broken_app.py").write_text("import absent")
+    (tmp_path / "task_app.py").write_text("from chronosdb.tasks import Tasks; jobs = Tasks('a')")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", sys.path.copy())
     assert run(["worker", target]) == code

@@ -114,7 +114,10 @@ class Portal:
             return client_forked()
         if self._closed or sys.is_finalizing():
             return client_closed()
-        return RuntimeError("a blocking client call on the client's own event loop would deadlock")
+        return RuntimeError(
+            "a blocking client call on the client's own event loop would deadlock;"
+            " await the async method instead, such as send for send_sync"
+        )
 
     async def close(self) -> None:
         """Cancel the ordinary calls, then end those in `finishers` gracefully, newest first.

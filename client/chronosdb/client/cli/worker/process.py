@@ -180,15 +180,18 @@ def _load(options: Options) -> Worker:
             ) from None
         print_error(traceback.format_exc().rstrip())
         raise Failure(f"importing {module} failed: {error!r}") from error
+    defined = vars(found)
     name = name or "worker"
     for part in name.split("."):
         found = getattr(found, part, None)
     if isinstance(found, _Tasks):
         return found.worker(options.tasks, concurrency=options.concurrency)
     if not isinstance(found, Worker):
-        raise click.UsageError(
-            f"{module} has no Worker named {name!r}; add `{name} = Worker()`, or name its Tasks"
-        )
+        # `isinstance` would evaluate lazy objects, such as Django's settings.
+        usable = [key for key, one in defined.items() if issubclass(type(one), Worker | _Tasks)]
+        choices = " or ".join(f"{module}:{key}" for key in usable)
+        remedy = f"use {choices}" if usable else f"add `{name} = Worker()`, or name its Tasks"
+        raise click.UsageError(f"{module} has no Worker named {name!r}; {remedy}")
     if options.tasks or options.concurrency:
         raise click.UsageError(f"--task and --concurrency need a Tasks, and {target} is a Worker")
     return found
