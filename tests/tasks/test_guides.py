@@ -122,6 +122,15 @@ def test_a_failed_payment_gets_409(web, chronos_node, monkeypatch):
     web.post("/bookings/ann/payment", params={"cents": 95})
     chronos_node.advance(hours=1, wait_for="*")
     assert web.get("/bookings/ann/receipt").status_code == 409
+
+
+def test_another_amount_gets_409(web):
+    web.post("/bookings/ann/payment", params={"cents": 95})
+    assert web.post("/bookings/ann/payment", params={"cents": 96}).status_code == 409
+
+
+def test_an_invalid_id_gets_400(web):
+    assert web.get("/exports/" + "x" * 200).status_code == 400
 """
 
 
