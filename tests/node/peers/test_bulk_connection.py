@@ -7,7 +7,7 @@ import trio
 
 from chronosdb.node.peers.frames import Channel
 from chronosdb.node.peers.membership import PeerInfo
-from chronosdb.node.peers.rpc import RpcEndpoint
+from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.testing.random_source import Random
 from tests.node.peers.support import Node
@@ -109,3 +109,33 @@ async def test_a_removed_peer_loses_both_connections():
     async with slow_pair() as (_, b):
         b.peers.set_peers({"a": PeerInfo("a:1", removed=True)})
         assert not b.peers._listener.connected
+
+
+async def lose_the_probes(a, b):
+    """Drop large packets, and make `a` connect again. Return the network."""
+    hosts = a.network._hosts
+    hosts.lose_large_packets("a", ["b"], 1400)
+    b.peers._listener.drop("a")
+    await trio.sleep(3)
+    assert a.peers.unreached(0) == ["b"]
+    return hosts
+
+
+async def test_lost_probes_leave_the_first_connection_open_until_the_path_heals():
+    async with slow_pair() as (a, b):
+        hosts = await lose_the_probes(a, b)
+        closes = []
+        a.peers.watch(lambda _: None, closes.append)
+        await trio.sleep(35)
+        hosts.heal()
+        await trio.sleep(12)
+        assert a.peers.unreached(0) == []
+        assert await a.calls.request("b", "echo", bytes(9000)) == bytes(9000)
+        assert closes == []
+
+
+async def test_a_large_call_behind_a_lost_probe_fails():
+    async with slow_pair() as (a, b):
+        await lose_the_probes(a, b)
+        with trio.fail_after(11), pytest.raises(RpcFailed):
+            await a.calls.request("b", "echo", bytes(9000))

@@ -163,6 +163,8 @@ class Link:
         self._problem = ""
         #: Set by each call on the bulk connection.
         self._has_sent_bulk = Signal()
+        #: Whether there was such a call since the first connection opened.
+        self._is_bulk_used = False
         self.created_s = trio.current_time()
         #: When the peer last answered a ping.
         self.answered_s = -inf
@@ -192,6 +194,7 @@ class Link:
         queue = self._outgoing
         if len(body) > SMALL_CALL_BYTES and channel == Channel.CALLS:
             queue = self._bulk
+            self._is_bulk_used = True
             self._has_sent_bulk.set()
         return queue is not None and queue.add(channel, body)
 
@@ -362,10 +365,9 @@ class Link:
                     self._note_probe(is_lost=False)
                 else:
                     self._bulk = bulk.outgoing
+                    self._is_bulk_used = False
                     bulk.ping(_PROBE)
-                    nursery.start_soon(self._check_bulk, main, bulk)
-                    nursery.start_soon(bulk.outgoing.pump)
-                    nursery.start_soon(bulk.watch, _BULK_PING_TIMEOUT_S, self._bulk_answered)
+                    nursery.start_soon(self._keep_bulk, main, bulk)
                 self._context.on_up(self._peer)
         except* (trio.BrokenResourceError, trio.TooSlowError, BadFrame) as group:
             why = str(group.exceptions[0]) or "the connection broke"
@@ -373,6 +375,39 @@ class Link:
             self._outgoing = self._bulk = None
             self._context.on_down(self._peer)
         return f"lost the connection to {self._addresses[0]}: {why}"
+
+    async def _keep_bulk(self, main: _Connection, bulk: _Connection) -> None:
+        """Serve the bulk connection, and raise when it fails.
+
+        One that has carried only a lost probe is replaced instead, so that small calls go on.
+        """
+        async with AsyncExitStack() as streams:
+            while True:
+                again_s = trio.current_time() + _BACKOFF_MAX_S
+                await self._serve_bulk(main, bulk)
+                await trio.aclose_forcefully(bulk.stream)
+                await streams.aclose()
+                await trio.sleep_until(again_s)
+                try:
+                    dial = self._redial or self._dial
+                    bulk = await self._open(streams, dial, self._secret, BULK_PROTOCOL)
+                except (_NotOpened, Refused) as problem:
+                    raise trio.BrokenResourceError(str(problem)) from None
+                if self._is_bulk_used:
+                    raise trio.BrokenResourceError("a large message was lost")
+                self._bulk = bulk.outgoing
+                bulk.ping(_PROBE)
+
+    async def _serve_bulk(self, main: _Connection, bulk: _Connection) -> None:
+        """Return when a bulk connection ends whose probe was lost. Raise for any other end."""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._check_bulk, main, bulk)
+                nursery.start_soon(bulk.outgoing.pump)
+                nursery.start_soon(bulk.watch, _BULK_PING_TIMEOUT_S, self._bulk_answered)
+        except* (trio.BrokenResourceError, trio.TooSlowError) as group:
+            if not self.drops_large_packets or self._is_bulk_used:
+                raise group.exceptions[0] from None
 
     async def _check_bulk(self, main: _Connection, bulk: _Connection) -> None:
         """Ping the bulk connection after its calls, and raise if it gets stuck.
