@@ -60,6 +60,11 @@ ssize_t pwritev64v2(int fd, const struct iovec *from, int count, off_t at, int f
     return syscall(SYS_pwritev2, fd, from, count, at, 0, flags);
 }
 
+/* A Python that was built for an older C library, such as conda's, calls this instead. */
+ssize_t pwritev64(int fd, const struct iovec *from, int count, off_t at) {
+    return pwritev64v2(fd, from, count, at, 0);
+}
+
 static long (*real_syscall)(long, ...);
 /* A node has one asynchronous fsync at a time. */
 static long context;

@@ -196,13 +196,13 @@ async def test_a_node_stays_fenced_until_its_replicas_are_open(
     node = nodes[info.leaders[0]]
     await node.kill()
     opens = trio.Event()
-    hold = ReplicaManager.hold
+    add = ReplicaManager.add
 
-    async def hold_later(*args: Any) -> None:
+    async def add_later(*args: Any) -> None:
         await opens.wait()
-        await hold(*args)
+        await add(*args)
 
-    monkeypatch.setattr(ReplicaManager, "hold", hold_later)
+    monkeypatch.setattr(ReplicaManager, "add", add_later)
     node.launch()
     await trio.sleep(10)
     seen = nodes.any.view

@@ -17,7 +17,8 @@ SERVES = """
 import json, sys
 print(json.dumps({"address": sys.argv[1], "http": None}), flush=True)
 """
-STAYS = "import time; time.sleep(600)"
+#: A signal that arrives just before a sleep does not end it, so the sleeps are short.
+STAYS = "import time\nfor _ in range(12_000): time.sleep(0.05)"
 IGNORES_SIGTERM = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)"
 
 
