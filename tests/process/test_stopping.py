@@ -9,11 +9,13 @@ import sys
 
 import pytest
 import trio
+from h2.connection import H2Connection
+from h2.events import ConnectionTerminated, StreamEnded
 
 from chronosdb.client import ChronosError, Client
 from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
-from tests.process.harness import client, consume, events, evidence, now_ms, publish
+from tests.process.harness import client, consume, events, evidence, free_port, now_ms, publish
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
@@ -129,3 +131,24 @@ async def test_a_node_starts_with_stderr_closed(start_node: StartNode) -> None:
     node = await start_node(wrapper=("/bin/sh", "-c", 'exec "$@" 2>&-', "sh"))
     assert str(await trio.Path(f"/proc/{node.pid}/fd/2").readlink()) == os.devnull
     assert await node.stop() == 0
+
+
+@pytest.mark.long
+async def test_an_idle_http2_connection_is_told_of_a_stop(start_node: StartNode) -> None:
+    host = "127.0.0.1"
+    port = free_port()
+    node = await start_node("--http", f"{host}:{port}")
+    http2 = H2Connection()
+    http2.initiate_connection()
+    target = {":method": "GET", ":scheme": "http", ":authority": host, ":path": "/api/v1/topics"}
+    http2.send_headers(1, list(target.items()), end_stream=True)
+    events = []
+    async with await trio.open_tcp_stream(host, port) as stream:
+        await stream.send_all(http2.data_to_send())
+        while not any(isinstance(one, StreamEnded) for one in events):
+            events += http2.receive_data(await stream.receive_some())
+        assert await node.stop() == 0
+        async for data in stream:
+            events += http2.receive_data(data)
+    [ending] = [one for one in events if isinstance(one, ConnectionTerminated)]
+    assert (ending.error_code, ending.last_stream_id) == (0, 1)

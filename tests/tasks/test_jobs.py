@@ -253,6 +253,16 @@ async def test_a_handle_outlasts_a_split(jobs, db, double):
         assert [await job.result() for job in sent] == [0, 2, 4, 6]
 
 
+async def test_a_handle_outlasts_a_split_and_a_later_job_of_its_id(jobs, db, double):
+    async with jobs.running(db):
+        sent = [await double.using(message_id=f"{n}").send(n) for n in range(4)]
+        await trio.sleep(1)
+        for n in range(4):
+            await double.using(message_id=f"{n}", after="1h", replace=True).send(9)
+        await db.split_topic("app.double", 4)
+        assert [(await job.status()).result for job in sent] == [0, 2, 4, 6]
+
+
 async def test_the_sender_can_tell_a_repeated_id(jobs, db, double):
     async with jobs.running(db):
         first = await double.using(message_id="a").send(1)
@@ -331,6 +341,28 @@ async def test_a_job_goes_into_the_outbox(double):
     assert rows == [("app.double", job.id, b'{"number":3}')]
 
 
+async def test_a_wait_for_a_job_that_never_arrives_ends(jobs, db, double):
+    from chronosdb.contrib import outbox  # noqa: PLC0415
+
+    with closing(sqlite3.connect(":memory:")) as sql:
+        outbox.create_table(sql)
+        job = double.send_in(sql, 3)
+    async with jobs.running(db, worker=False):
+        with pytest.raises(JobTimeout, match="has not arrived"):
+            await job.result(timeout=2)
+        with pytest.raises(JobFailed, match="committed and relayed"):
+            await job.result()
+
+
+def test_blocking_code_follows_and_cancels_through_its_own_client(jobs, double, chronos_node):
+    with jobs.connect_sync(chronos_node.address) as client:
+        assert jobs.db_sync is client
+        job = double.using(after="1h").send_sync(1)
+        assert job.status_sync() == Status("waiting")
+        assert job.cancel_sync()
+        assert job.status_sync() == Status("cancelled")
+
+
 async def test_threads_send_and_wait_through_the_running_client(jobs, db, double):
     @jobs.task
     def outer() -> int:
@@ -363,6 +395,51 @@ async def test_the_hook_gets_each_final_failure(jobs, db, cause):
     assert len([one async for one in db.dlq.list("app.pay")]) == 1
 
 
+@pytest.mark.parametrize("is_async", [True, False])
+async def test_the_hook_is_not_called_with_undecodable_arguments(
+    jobs, db, double, caplog, is_async
+):
+    called = []
+
+    def in_thread(number: int):
+        called.append(number)
+
+    async def on_loop(number: int):
+        called.append(number)
+
+    double.on_failure(on_loop if is_async else in_thread)
+    async with jobs.running(db):
+        await db.publish("app.double", json={"number": "x"}, message_id="a")
+        await trio.sleep(5)
+        assert (await db.group("app.double.dlq", "tasks")).lag == 0
+    assert called == []
+    assert "no hook is called for job 'a'" in caplog.text
+
+
+@pytest.mark.usefixtures("double")
+async def test_a_task_that_is_imported_too_late_is_refused(jobs, db):
+    async with jobs.running(db):
+        with pytest.raises(RuntimeError, match="import all tasks before"):
+            jobs.task(_takes_one)
+
+
+def test_a_worker_needs_a_task(jobs):
+    with pytest.raises(InvalidArgument, match="import the modules"):
+        jobs.worker()
+
+
+def test_a_priority_needs_a_limit_for_the_process(jobs):
+    jobs.task(priority=1)(_takes_one)
+    with pytest.raises(InvalidArgument, match="concurrency="):
+        jobs.worker()
+
+
+@pytest.mark.parametrize("function", [current_event, transaction])
+def test_a_jobs_functions_refuse_a_direct_call(function):
+    with pytest.raises(RuntimeError, match="send the task instead"):
+        function()
+
+
 async def test_sending_without_a_connection_says_what_to_do(double):
     with pytest.raises(RuntimeError, match=r"jobs.running\(\)"):
         await double.send(1)
@@ -381,6 +458,7 @@ def _takes_one(value: int): ...
         (_takes_one, {"cron": "@daily"}, "defaults"),
         (_takes_one, {"retries": 3}, "no option 'retries'; it has name, max_attempts"),
         (_takes_one, {"backoff": "1h", "max_backoff": "1m"}, "at least its backoff"),
+        (_takes_one, {"tz": "UTC"}, "no effect without cron"),
         (_takes_one, {"concurrency": 0}, "concurrency"),
         (_takes_one, {"name": "double"}, "is taken"),
         (lambda: None, {"name": "x", "cron": "61 * * * *"}, "not a cron expression"),
@@ -395,3 +473,15 @@ def test_a_mistake_is_refused_at_the_decorator(jobs, function, options, text):
 def test_a_hook_needs_its_tasks_parameters(double):
     with pytest.raises(TypeError, match="a hook needs the parameters of double"):
         double.on_failure(_takes_one)
+
+
+def test_a_name_needs_its_keyword(jobs):
+    with pytest.raises(TypeError, match=r"task\(name='pay'\)"):
+        jobs.task("pay")
+
+
+def test_a_task_has_one_hook(jobs):
+    task = jobs.task(_takes_one)
+    task.on_failure(_takes_one)
+    with pytest.raises(TypeError, match="already"):
+        task.on_failure(_takes_one)

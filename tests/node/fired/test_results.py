@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, InvalidArgument, Worker
+from chronosdb.node.fired import running
 from chronosdb.node.partition.stored import records
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
@@ -318,3 +319,48 @@ async def test_a_result_survives_a_rebuild_and_follows_retention(clock):
         await days(node, raw, 7)
         assert list(leader(node).outcomes._store.scan(b"job:", b"job;")) == []
         assert holders(node) == []
+
+
+@pytest.mark.parametrize("field", ["result_json", "progress_json"])
+async def test_the_node_refuses_a_failure_with_a_value(db, field):
+    attempt = m.Reported(0, 1, "failed", 0, None, **{field: "1"})
+    with pytest.raises(InvalidArgument, match="only a success has a result"):
+        await db._cluster.call(
+            m.ReportJobs(0, "t", 0, "g", 0, m.Reporter("", "", "", 1), [attempt])
+        )
+
+
+async def test_progress_that_finds_no_memory_is_logged_and_its_job_ends(db, monkeypatch, caplog):
+    monkeypatch.setattr(running, "_PROGRESS_BYTES", -1)
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        event.progress(1)
+        await trio.sleep(20)
+        assert (await outcome(db)).progress is None
+        await succeed(event, 2)
+    assert (await outcome(db)).result == 2
+    assert "stories lack the progress of jobs" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("ending", "stored"),
+    [("terminated", "failed"), ("expired", "failed"), ("ignored", "succeeded")],
+)
+async def test_before_the_upgrade_is_finalized_a_new_ending_has_its_old_name(
+    autojump_clock, ending, stored
+):
+    async with mixed(autojump_clock, NAMES, level=8) as nodes:
+        await trio.sleep(2)
+        await roll(nodes, "n1")
+        await trio.sleep(5)
+        await nodes.topic(partitions=1)
+        async with nodes.library() as db:
+            await db.cluster.transfer("n1", topic="t")
+            await trio.sleep(5)
+            await queue_up(db, "a")
+            async with consume(db) as events:
+                (await anext(events)).report(ending)
+            await trio.sleep(1)
+            assert (await outcome(db)).ended_as == stored

@@ -1,10 +1,13 @@
 """The steps of a bulk change share commits, and are reported only once they are durable (I4, I40)."""
 
+from itertools import cycle
+
 import pytest
 import trio
 
 from chronosdb.client import Event, Overloaded
-from chronosdb.node.fired import withdrawing
+from chronosdb.node.fired import erasure, withdrawing
+from chronosdb.node.partition.delivering.withdrawal import _COMMIT_COST, Withdrawals
 from chronosdb.node.partition.writing import proposals
 from tests.node.fired.support import consume, drain, drained
 
@@ -92,6 +95,26 @@ async def test_a_withdrawal_that_a_crash_interrupts_is_made_again(node, db, lead
         await node.start()
     assert results == [len(IDS)]
     assert await drained(db) == ""
+
+
+@pytest.mark.parametrize("how", ["cancel", "erase"])
+async def test_a_step_that_does_not_fit_follows_the_commit_of_the_earlier_ones(
+    node, db, leader, monkeypatch, how
+):
+    monkeypatch.setattr(erasure, "_STEP_EVENTS", 1)
+    for name in "uvwxyz":
+        await db.publish("t", b"", key="k")
+        await db.publish("t", b"", message_id=name)
+    costs = cycle([1, _COMMIT_COST, _COMMIT_COST])
+    monkeypatch.setattr(Withdrawals, "_cost", lambda *_: next(costs))
+    if how == "cancel":
+        assert await db.cancel_where("t", key="k", retries=True) == 6
+    else:
+        await db.erase("t", key="k")
+    assert len(leader.outcomes.withdrawn) == 6
+    await node.crash()
+    await node.start()
+    assert await drained(db) == IDS + "uvwxyz"
 
 
 async def test_ids_that_are_far_apart_share_a_commit(db, leader, monkeypatch):

@@ -362,3 +362,5 @@ async def test_a_listing_refuses_what_it_cannot_select(db):
         await listed(db, "succeeded")
     with pytest.raises(InvalidArgument, match="pass status="):
         await anext(db.group_events("t", "g", state="failed"))
+    with pytest.raises(InvalidArgument, match="only one of state and status"):
+        await anext(db.group_events("t", "g", state="running", status="failed"))

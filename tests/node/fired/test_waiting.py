@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import AuthError, ChronosError, NotFound, Timeout
+from chronosdb.node.api.operations import waiting
 from chronosdb.node.fired import leader_waits
 from tests.node.fired.reporting import MOVES, STAYS, abandon, start_acked
 from tests.node.fired.support import consume, queue_up
@@ -161,8 +162,11 @@ async def test_a_timeout_frees_the_nodes_waiter(node, db):
     assert waits(node).count == 0
 
 
-async def test_waiters_are_bounded_and_those_beyond_the_limit_still_end(node, db, monkeypatch):
-    monkeypatch.setattr(leader_waits, "MAX_WAITERS", 1)
+@pytest.mark.parametrize("limit", [(leader_waits, "MAX_WAITERS"), (waiting, "MAX_SESSION_WAITS")])
+async def test_waiters_are_bounded_and_those_beyond_the_limit_still_end(
+    node, db, monkeypatch, limit
+):
+    monkeypatch.setattr(*limit, 1)
     await queue_up(db, "a")
     async with waiter(db) as first, waiter(db) as second, consume(db) as events:
         assert waits(node).count == 1
@@ -263,3 +267,31 @@ async def test_a_waiter_loses_its_answer_with_its_grant(clock):
                 (await anext(events)).report("succeeded", result="secret")
             await trio.sleep(5)
     assert isinstance(ended[0], AuthError)
+
+
+async def test_a_wait_that_begins_in_an_outage_finds_its_job_afterwards(node, db):
+    await queue_up(db, "a")
+    await node.crash()
+    async with waiter(db) as ended:
+        await trio.sleep(60)
+        await node.start()
+        await trio.sleep(10)
+        async with consume(db) as events:
+            await (await anext(events)).ack()
+    assert ended[0].status == "succeeded"
+
+
+async def test_an_unexpected_error_fails_only_its_wait(node, db, monkeypatch, caplog):
+    async def fail(*_):
+        raise ZeroDivisionError
+
+    await queue_up(db, "a")
+    with monkeypatch.context() as patch:
+        patch.setattr(type(waits(node)), "_step", fail)
+        with pytest.raises(ChronosError, match="see the node's log"):
+            await db.wait("t", "a")
+    assert "ZeroDivisionError" in caplog.text
+    caplog.clear()
+    async with waiter(db) as ended, consume(db) as events:
+        await (await anext(events)).ack()
+    assert ended[0].status == "succeeded"
