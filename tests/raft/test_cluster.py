@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ import pytest
 from chronosdb.raft import (
     BadMessageError,
     CreateTopic,
+    MetadataFailedError,
     Options,
     Outcome,
     OutcomeUnknownError,
@@ -19,11 +21,13 @@ from chronosdb.raft import (
     Request,
     Result,
 )
+from chronosdb.raft.consensus import facades
+from chronosdb.raft.disk import snapshot
 from tests.raft.cluster import RaftCluster
 from tests.raft.fake_storage import MemoryStorage
 
 
-def elected(**options: int) -> RaftCluster:
+def elected(**options: float) -> RaftCluster:
     cluster = RaftCluster(options=Options(**options))
     cluster.run(5)
     return cluster
@@ -188,4 +192,107 @@ def test_one_voter_that_hurries_deposes_no_leader():
     next(one for other, one in cluster.replicas.items() if other != name).hurry()
     cluster.run(3)
     assert leader.is_leader
+    assert leader.term == term
+
+
+def _with_a_follower_behind() -> tuple[RaftCluster, str]:
+    """Return a cluster with a snapshot, and a crashed follower that needs it."""
+    cluster = elected(compact_entries=5)
+    behind = next(name for name, r in cluster.replicas.items() if not r.is_leader)
+    cluster.crash(behind)
+    for n in range(12):
+        cluster.do(CreateTopic(f"t{n}", 1), 0.2)
+    return cluster, behind
+
+
+def _leaders_snapshot(cluster: RaftCluster) -> bytes:
+    return cluster.disks[cluster.leader()[0]].read_file("d/snapshot")
+
+
+def _deliver_snapshot(cluster: RaftCluster, follower: str, image: bytes) -> None:
+    name, leader = cluster.leader()
+    append = {"type": "append_entries", "term": leader.term, "commit_index": 1}
+    cluster.replicas[follower].deliver(name, {**append, "serialized": (image, True, True, 0)})
+
+
+def test_a_corrupt_snapshot_is_ignored_and_the_next_one_is_installed():
+    cluster, behind = _with_a_follower_behind()
+    cluster.boot(behind)
+    _deliver_snapshot(cluster, behind, _leaders_snapshot(cluster).replace(b"t3", b"t?"))
+    assert not cluster.disks[behind].exists("d/snapshot")
+    cluster.run(3)
+    assert cluster.replicas[behind].view == cluster.leader()[1].view
+
+
+def test_an_oversized_snapshot_stops_the_follower_before_it_is_stored(monkeypatch):
+    cluster, behind = _with_a_follower_behind()
+    cluster.boot(behind)
+    monkeypatch.setattr(facades, "SNAPSHOT_BYTES_MAX", 100)
+    with pytest.raises(MetadataFailedError, match="exceeds 100 bytes"):
+        _deliver_snapshot(cluster, behind, _leaders_snapshot(cluster))
+    assert not cluster.disks[behind].exists("d/snapshot")
+
+
+def test_a_snapshot_of_a_later_version_stops_the_follower():
+    """The library swallows the error, and would go on with the old state."""
+    cluster, behind = _with_a_follower_behind()
+    cluster.boot(behind)
+    known = snapshot.decode_snapshot(_leaders_snapshot(cluster), "snapshot")
+    later = snapshot.encode_snapshot(replace(known, state=[99, *known.state[1:]]))
+    with pytest.raises(MetadataFailedError, match="version 99"):
+        _deliver_snapshot(cluster, behind, later)
+
+
+def test_a_snapshot_waits_for_room_in_the_send_queue():
+    cluster, behind = _with_a_follower_behind()
+    name, leader = cluster.leader()
+    cluster.in_flight[name, behind] += 64
+    cluster.boot(behind)
+    assert cluster.do(CreateTopic("meanwhile", 1), 3).created
+    assert not cluster.replicas[behind].view.topics
+    cluster.in_flight[name, behind] -= 64
+    cluster.run(3)
+    assert cluster.replicas[behind].view == leader.view
+
+
+def test_the_leaders_snapshot_ends_an_older_one_that_the_follower_is_encoding(monkeypatch):
+    def slowly(own):
+        yield from [None] * 100
+        yield snapshot.encode_snapshot(own)
+
+    cluster = elected(compact_entries=5)
+    name, _ = cluster.leader()
+    behind = next(other for other in cluster.first if other != name)
+    tick = cluster.replicas[behind].tick
+
+    def tick_slowly():
+        with monkeypatch.context() as patch:
+            patch.setattr(facades, "encode_in_steps", slowly)
+            tick()
+
+    monkeypatch.setattr(cluster.replicas[behind], "tick", tick_slowly)
+    for n in range(18):
+        if n == 6:
+            cluster.cut.add((name, behind))
+            cluster.disconnect(name, behind)
+        cluster.do(CreateTopic(f"t{n}", 1), 0.1)
+    assert not cluster.disks[behind].exists("d/snapshot")
+    cluster.cut.clear()
+    cluster.connect(name, behind)
+    cluster.run(10)
+    assert cluster.disks[behind].read_file("d/snapshot") == _leaders_snapshot(cluster)
+
+
+def test_a_restricted_voter_follows_only_after_it_has_asked_its_peers_for_their_terms():
+    cluster = elected(heartbeat_s=0.05)
+    name, leader = cluster.leader()
+    restored, third = (other for other in cluster.first if other != name)
+    cluster.cut.add((third, restored))
+    cluster.replicas[restored].restrict_vote()
+    assert cluster.do(CreateTopic("orders", 1), 0.3).created
+    assert "orders" not in cluster.replicas[restored].view.topics
+    term = leader.term
+    cluster.cut.clear()
+    cluster.run(0.5)  # Less than an election timeout, which would ask too.
+    assert "orders" in cluster.replicas[restored].view.topics
     assert leader.term == term

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.raft import CreateTopic, PartitionChange, PutGroup, Request
+from chronosdb.raft import CreateTopic, PartitionChange, PutGroup, Request, limits
 from chronosdb.raft.errors import UnsupportedCommandError
 from chronosdb.raft.machine.encoding import SCHEMA, decode, encode
 from tests.raft.strategies import requests
@@ -115,3 +115,8 @@ def test_encoding_rejects_an_invalid_envelope():
         encode(Request("", 1, 0, CreateTopic("orders", 1)))
     with pytest.raises(AssertionError):
         encode(Request("c", 0, 0, PutGroup("orders", "g", "shared")))
+
+
+def test_an_oversized_command_is_not_decoded():
+    with pytest.raises(UnsupportedCommandError, match="the limit is"):
+        decode(bytes(limits.COMMAND_BYTES_MAX + 1))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chronosdb.raft import CreateTopic, PauseGroup, PutGroup, UpdateGroup
+from chronosdb.raft import CreateTopic, PauseGroup, PutGroup, Status, UpdateGroup, limits
 from tests.raft.machine import copied
 
 
@@ -21,3 +21,12 @@ def test_controls_outlast_a_repeated_creation_and_a_snapshot(machine):
     machine.do(UpdateGroup("t", "g", {}, ("concurrency", "max_attempts")))
     machine.do(PauseGroup("t", "g", paused=False))
     assert machine.state.to_plain()[6] == plain, "an older version must be able to read this"
+
+
+def test_a_pause_with_too_long_a_reason_is_refused(machine):
+    machine.do(CreateTopic("t", 1))
+    machine.do(PutGroup("t", "g", "shared"))
+    before = machine.state.view.groups["t", "g"]
+    reason = "x" * (limits.PAUSE_REASON_CHARS_MAX + 1)
+    assert machine.do(PauseGroup("t", "g", True, reason)).status is Status.INVALID
+    assert machine.state.view.groups["t", "g"] == before

@@ -23,6 +23,7 @@ from chronosdb.raft import (
     StorageCorruptError,
 )
 from chronosdb.raft.disk.snapshot import SnapshotFile
+from chronosdb.raft.offline import decode_view, read_view
 from tests.raft.cluster import RaftCluster
 from tests.raft.fake_storage import MemoryStorage
 from tests.raft.single import Single, settled
@@ -333,3 +334,20 @@ def test_the_view_is_shared_until_something_changes():
     single.do(CreateTopic("bills", 1))
     assert "bills" not in view.topics
     assert single.replica.view.version > view.version
+
+
+def test_a_snapshot_of_a_later_version_is_not_read_offline(storage):
+    single = Single(storage, options=Options(compact_entries=4))
+    for _ in range(8):
+        single.do(Noop())
+    file = SnapshotFile(storage, "d/snapshot")
+    snapshot = file.load()
+    file.save(replace(snapshot, state=[99, *snapshot.state[1:]]))
+    with pytest.raises(StorageCorruptError, match=r"d/snapshot: unsupported .* version 99"):
+        read_view(storage, "d")
+
+
+@pytest.mark.parametrize("image", [b"", b"\xc1", b"\x01", b"\x90", b"\x91\x63"])
+def test_malformed_metadata_of_a_backup_is_reported_as_corrupt(image):
+    with pytest.raises(StorageCorruptError, match="cannot decode the metadata in the backup"):
+        decode_view(image, "the backup")

@@ -14,6 +14,7 @@ from chronosdb.raft import (
     PauseOverdueSchedule,
     PauseSchedule,
     PutClusterSettings,
+    PutOwnedSchedule,
     PutSchedule,
     RecordRuns,
     Request,
@@ -200,3 +201,22 @@ def test_overdue_runs_end_with_their_topic():
     schedules.apply(PutSchedule("s", "u", b"hourly", False, 300), 3, 7)
     schedules.delete_of_topic("t")
     assert schedules.view["s"].overdue == ()
+
+
+@pytest.mark.parametrize(
+    ("mark", "done_ms", "left"),
+    [("s/1", 150, [150]), ("s/1", 50, [100]), ("s/1", 200, []), ("s/9", 200, [100])],
+)
+def test_overdue_runs_advance_only_with_their_own_generation(mark, done_ms, left):
+    schedules = Schedules()
+    schedules.apply(PutSchedule("s", "t", b"hourly", False, 100), 1, 7)
+    schedules.apply(PauseOverdueSchedule("s", 200), 2, 7)
+    schedules.apply(AdvanceSchedules({mark: done_ms}), 3, 7)
+    assert [runs.done_ms for runs in schedules.view["s"].overdue] == left
+
+
+def test_a_schedule_with_an_invalid_owner_is_not_stored():
+    schedules = Schedules()
+    put = PutOwnedSchedule("s", "t", b"hourly", False, 100, owner="")
+    assert schedules.apply(put, 1, 7).status is Status.INVALID
+    assert "s" not in schedules.view

@@ -12,6 +12,7 @@ from chronosdb.raft import (
     PutClusterSettings,
     PutGroup,
     Status,
+    limits,
 )
 from tests.raft.machine import copied
 from tests.raft.partition_machine import Cluster
@@ -79,3 +80,49 @@ def test_the_time_of_a_split_is_kept_from_level_6(level, is_recorded):
     assert c.topic.split_ms == c.state.clock_ms * is_recorded
     assert c.topic.was_just_split(c.state.clock_ms) is is_recorded
     assert copied(c.state).view.topics["t"] == c.topic
+
+
+@pytest.mark.parametrize(
+    ("change", "status", "detail"),
+    [
+        ({"id": 99}, Status.NOT_FOUND, "was deleted"),
+        ({"partitions": 8}, Status.CONFLICT, "is being split into 4 partitions"),
+        ({}, Status.OK, ""),
+    ],
+)
+def test_a_second_request_leaves_a_running_split_as_it_is(change, status, detail):
+    c = Sealing()
+    before = c.topic
+    result = c.do(replace(BeginSplit("t", c.topic.id, 4, 1000), **change))
+    assert result.status is status
+    assert detail in result.detail
+    assert c.topic == before
+
+
+@pytest.mark.parametrize(
+    ("limit", "status", "detail"),
+    [
+        ("PARTITIONS_PER_TOPIC_MAX", Status.INVALID, "twice that would exceed the limit of 7"),
+        ("PARTITIONS_MAX", Status.CONFLICT, "at most 7 partitions"),
+    ],
+)
+def test_a_split_beyond_a_limit_does_not_begin(monkeypatch, limit, status, detail):
+    c = Sealing()
+    c.do(c.commit)
+    monkeypatch.setattr(limits, limit, 7)
+    result = c.do(BeginSplit("t", c.topic.id, 8, 1000))
+    assert result.status is status
+    assert detail in result.detail
+    assert c.topic.running_split is None
+
+
+def test_a_split_enters_no_unknown_phase():
+    c = Sealing()
+    assert c.do(AdvanceSplit("t", c.commit.version, "dancing")).status is Status.INVALID
+    assert c.topic.is_sealing
+
+
+def test_a_split_without_a_complete_copy_is_not_committed():
+    c = Sealing()
+    assert c.do(replace(c.commit, ready=())).status is Status.INVALID
+    assert c.topic.partitions == 2

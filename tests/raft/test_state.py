@@ -27,6 +27,7 @@ from chronosdb.raft import (
     SetNodeState,
     SetReplication,
     Status,
+    SwapAccount,
     limits,
 )
 from chronosdb.raft.machine.encoding import encode
@@ -361,3 +362,23 @@ def test_an_image_of_version_three_is_read(machine):
 def test_another_version_of_the_image_is_refused():
     with pytest.raises(ValueError, match="state version 99"):
         ClusterState().restore([99, *ClusterState().to_plain()[1:]])
+
+
+@pytest.mark.parametrize(("limit", "most"), [("ACCOUNTS_MAX", 1), ("ACCOUNT_BYTES_TOTAL_MAX", 9)])
+def test_an_account_beyond_a_limit_fits_once_another_is_deleted(machine, monkeypatch, limit, most):
+    monkeypatch.setattr(limits, limit, most)
+    machine.do(PutClusterSettings({"feature_level": 1}))
+    assert machine.do(SwapAccount("a", b"", b"first")).created
+    assert machine.do(SwapAccount("b", b"", b"other")).status is Status.LIMIT
+    assert machine.do(SwapAccount("a", b"first", b"")).ok
+    assert machine.do(SwapAccount("b", b"", b"other")).created
+
+
+def test_new_epochs_of_one_node_leave_another_nodes_topic_alone(machine):
+    machine.do(CreateTopic("t", 1))
+    for node in ("n1", "n2"):
+        machine.do(RegisterNode(node, "h:1", 1))
+    assert machine.do(BumpEpochs("n1")).ok
+    before = machine.state.view.topics["t"]
+    assert machine.do(BumpEpochs("n2")).ok
+    assert machine.state.view.topics["t"] == before

@@ -7,7 +7,15 @@ from random import Random
 import pytest
 from msgspec import structs
 
-from chronosdb.wal import CorruptRecord, LogCorrupt, OsDisk, PartialRepair, UnreadableTail, layout
+from chronosdb.wal import (
+    CorruptRecord,
+    LogCorrupt,
+    OsDisk,
+    PartialRepair,
+    UnreadableTail,
+    layout,
+    sectors,
+)
 from tests.support.memory_disk import MemoryDisk
 from tests.support.searching import searchable
 from tests.wal.logs import DIRECTORY, SMALL, grow, one_event, open_log, records_of
@@ -140,3 +148,22 @@ def test_uncached_reads_of_a_real_file_need_no_alignment(tmp_path, n, pos):
     data = Random(0).randbytes(600_001)
     (tmp_path / "file").write_bytes(data)
     assert OsDisk().read_uncached(str(tmp_path / "file"), n, pos) == data[pos : pos + n]
+
+
+@pytest.mark.parametrize("segment_kind", ["plain"])
+def test_a_repair_gives_up_on_a_segment_with_too_many_bad_sectors(monkeypatch):
+    monkeypatch.setattr(sectors, "_BAD_BLOCKS_MAX", 1)
+    replica = Replica()
+    for block in (1, 2):
+        replica.disk.break_sector(OLDEST, block * 4096)
+    with pytest.raises(OSError, match="replace the disk"):
+        replica.repair(replica.scrub())
+
+
+def test_an_unreadable_header_vouches_for_no_copy():
+    replica = Replica()
+    record = replica.records[-1]
+    raw = replica.intact.raw(record.lsn, 1)
+    assert replica.log.had_record(record.lsn, raw)
+    replica.disk.break_sector(replica.newest, replica.end - len(raw) + 1)
+    assert not replica.log.had_record(record.lsn, raw)

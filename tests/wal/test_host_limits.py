@@ -4,15 +4,16 @@ import ctypes
 import errno
 import os
 import struct
+import weakref
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from chronosdb.wal import DiskFull, LogOptions, OsDisk, OutOfFiles, os_disk, quota
+from chronosdb.wal import DiskFull, LogFailed, LogOptions, OsDisk, OutOfFiles, os_disk, quota
 from chronosdb.wal.segment_writer import SegmentWriter
-from tests.support.memory_disk import MemoryDisk
-from tests.wal.logs import grow, open_log
+from tests.support.memory_disk import MemoryDisk, MemoryFile
+from tests.wal.logs import grow, open_log, records_of
 
 
 def sparse(fd, pos, n):
@@ -128,3 +129,59 @@ def test_free_space_is_read_as_each_file_system_reports_it(volume, monkeypatch):
     monkeypatch.setattr(os, "statvfs", lambda _path: stats)
     monkeypatch.setattr(os_disk, "quotas_in_use", lambda: False)
     assert OsDisk().free_bytes("/") == left
+
+
+def _with_unsaved_index(disk):
+    log = open_log(disk)
+    grow(log, groups=3)
+    return log
+
+
+def test_an_index_is_saved_later_if_no_descriptor_is_free(disk):
+    log = _with_unsaved_index(disk)
+    disk.fail_at(1, errno.EMFILE)
+    log.save_index()
+    assert log.has_unsaved_index
+    log.save_index()
+    assert not log.has_unsaved_index
+
+
+def test_a_disk_error_while_saving_an_index_fails_the_log(disk):
+    log = _with_unsaved_index(disk)
+    disk.fail_at(1)
+    with pytest.raises(LogFailed):
+        log.save_index()
+
+
+def test_a_closed_log_saves_no_index(disk):
+    log = _with_unsaved_index(disk)
+    log.close()
+    disk.calls.clear()
+    assert not log.has_unsaved_index
+    log.save_index()
+    assert disk.calls == []
+
+
+def test_allocating_ahead_is_skipped_only_if_no_descriptor_is_free(disk):
+    writer = SegmentWriter(lambda: disk.open("/segment", create=True), 0, 0, LogOptions())
+    disk.fail_at(1, errno.EMFILE)
+    writer.allocate_ahead(100, lambda: 1 << 40)
+    assert disk.used_bytes == 0
+    disk.fail_at(1)
+    with pytest.raises(OSError, match="Input/output error"):
+        writer.allocate_ahead(100, lambda: 1 << 40)
+
+
+def test_a_log_keeps_no_scarce_descriptor_open(disk, monkeypatch):
+    def noted(*args, **how):
+        files.append(weakref.ref(file := open_file(*args, **how)))
+        return file
+
+    files = []
+    open_file = disk.open
+    monkeypatch.setattr(disk, "open", noted)
+    monkeypatch.setattr(MemoryFile, "is_scarce", True)
+    log = open_log(disk)
+    records = grow(log, groups=10)
+    assert records_of(log) == records
+    assert not [file for ref in files if (file := ref()) and file._open]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -11,7 +12,7 @@ import pytest
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import DataDir, Draft, Journal, Log, LogOptions, Record, WalError
 from chronosdb.wal.journal import ENTRY
-from chronosdb.wal.journal_replay import read_journal, remove_journal, replay
+from chronosdb.wal.journal_replay import read_journal, read_live, remove_journal, replay
 from chronosdb.wal.layout import segment_path
 from chronosdb.wal.record import HEADER_BYTES
 from chronosdb.wal.segment import file_position
@@ -172,3 +173,27 @@ def test_a_bad_sector_in_a_log_is_reported_as_a_loss() -> None:
     one.disk.abandon()
     one.disk.break_sector(f"{DIRECTORY}/{0:020d}.log", 100)
     assert replay(one.disk, DATA, read_journal(one.disk, DATA.journal)) == ["1-0"]
+
+
+def test_a_replay_that_meets_a_full_disk_reports_no_loss_and_can_be_repeated() -> None:
+    def refuse(call: str, _details: object) -> None:
+        if call == "pwrite":
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    one = Journaled()
+    one.commit(b"a")
+    one.disk.crash()
+    content = read_journal(one.disk, DATA.journal)
+    one.disk.overheard = refuse
+    with pytest.raises((OSError, WalError), match="space"):
+        replay(one.disk, DATA, content)
+    one.disk.overheard = lambda *_: None
+    assert after_a_power_cut(one.disk) == [b"a"]
+
+
+def test_a_live_journal_is_read_again_if_a_segment_vanishes() -> None:
+    one = Journaled()
+    one.commit(b"a")
+    whole = read_live(one.disk, DATA)
+    one.disk.fail_at(1, errno.ENOENT)
+    assert read_live(one.disk, DATA) == whole

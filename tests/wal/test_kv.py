@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import resource
+import shutil
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.wal import KeyValue, LevelKV, MemoryKV, ViewsCorrupt, ViewsUnavailable
+from chronosdb.wal import DiskFull, KeyValue, LevelKV, MemoryKV, ViewsCorrupt, ViewsUnavailable
 from chronosdb.wal.kv import after_prefix
 from chronosdb.wal.level_kv import plyvel
 
@@ -341,3 +342,19 @@ def test_plyvel_errors_are_translated():
     kv = LevelKV(Broken(), owner=False, rebuilt=False)
     with pytest.raises(ViewsCorrupt, match="cannot read the views: gone"):
         kv.get(b"a")
+
+
+def test_a_store_is_not_compacted_on_a_full_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _path: SimpleNamespace(free=0))
+    store = LevelKV.open_or_rebuild(str(tmp_path / "views"))
+    with closing(store), pytest.raises(DiskFull):
+        store.compact(b"a", b"z")
+
+
+def test_a_failed_write_is_translated():
+    def write_batch(**_options: bool) -> None:
+        raise plyvel.IOError("gone")
+
+    kv = LevelKV(SimpleNamespace(write_batch=write_batch), owner=False, rebuilt=False)
+    with pytest.raises(ViewsCorrupt, match="cannot write the views: gone"):
+        kv.write([(b"a", b"1")])

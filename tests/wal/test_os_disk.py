@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from chronosdb.wal import DiskFull, Locked, LogOptions, OsDisk, Record, verify
+from chronosdb.wal import DiskFull, Locked, LogOptions, OsDisk, Record, os_disk, verify
 from tests.wal.logs import SMALL, draft, grow, open_log, records_of
 
 if TYPE_CHECKING:
@@ -235,3 +235,22 @@ def test_a_file_in_the_way_of_a_directory_is_named(disk, tmp_path, below):
     with pytest.raises(NotADirectoryError, match="choose another directory") as refused:
         disk.mkdir(f"{file}{below}")
     assert refused.value.filename == str(file)
+
+
+def test_an_uncached_read_uses_the_cache_only_where_direct_reads_are_unsupported(
+    disk, tmp_path, monkeypatch
+):
+    (tmp_path / "file").write_bytes(b"0123456789")
+    monkeypatch.setattr(os_disk, "_read_direct", failing(errno.EINVAL))
+    assert disk.read_uncached(str(tmp_path / "file"), 3, 2) == b"234"
+    monkeypatch.setattr(os_disk, "_read_direct", failing(errno.EIO))
+    with pytest.raises(OSError, match="Input/output error"):
+        disk.read_uncached(str(tmp_path / "file"), 3, 2)
+
+
+def test_a_lock_that_cannot_be_written_is_released(disk, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", failing(errno.ENOSPC))
+        with pytest.raises(OSError, match="No space"):
+            disk.lock(str(tmp_path / "lock"))
+    disk.lock(str(tmp_path / "lock")).release()

@@ -9,7 +9,7 @@ import pytest
 from chronosdb.wal import Log, LogCorrupt, Recovery
 from chronosdb.wal.recovery import VERDICTS, Ending, TailContent, Verdict
 from tests.support.memory_disk import MemoryDisk
-from tests.wal.logs import DIRECTORY, grow, one_event, open_log, records_of
+from tests.wal.logs import DIRECTORY, LOG_ID, SMALL, grow, one_event, open_log, records_of
 
 pytestmark = pytest.mark.usefixtures("segment_kind")
 
@@ -179,3 +179,12 @@ def test_a_corrupt_log_opens_read_only_with_its_valid_prefix(disk, log):
     again.close()
     assert disk.listdir(DIRECTORY) == before.listdir(DIRECTORY)
     assert disk.read_file(PATH) == before.read_file(PATH)
+
+
+def test_a_quick_opening_finds_corruption_where_its_check_begins(disk):
+    log = open_log(disk)
+    records = grow(log, groups=6)
+    log.close()
+    disk.damage(f"{DIRECTORY}/{0:020d}.log", 64 + records[5].lsn, b"\xff" * 8 * 84)
+    with pytest.raises(LogCorrupt):
+        Log.open(disk, DIRECTORY, SMALL, log_id=LOG_ID, quick=True)

@@ -12,6 +12,7 @@ from msgspec import structs
 from chronosdb.wal import (
     BadCopy,
     CorruptRecord,
+    Draft,
     LogClosed,
     LogCorrupt,
     LogFailed,
@@ -294,3 +295,25 @@ def test_a_failed_repair_can_be_retried(code, power_cut):
             assert failures >= 3
             return
     raise AssertionError("repairing never ends")
+
+
+@pytest.mark.parametrize(
+    ("more_offsets", "earlier", "why"),
+    [(0, 1, "with this replacement"), (1, 0, "recorded for the segment's end")],
+)
+def test_a_valid_record_with_other_counters_is_no_replacement(replicas, more_offsets, earlier, why):
+    end_lsn = replicas.log.segments()[1].end.lsn
+    [record] = [r for r in replicas.records if r.next_lsn == end_lsn]
+    point = replicas.intact.point(record.lsn)
+    point = structs.replace(point, offset=point.offset - earlier)
+    other = Draft(
+        record.kind,
+        record.ts_ms,
+        [bytes(record.body)],
+        offsets=record.offsets + more_offsets + earlier,
+        positions=record.positions,
+        epoch=record.epoch,
+    )
+    replicas.damage(record)
+    with pytest.raises(BadCopy, match=why):
+        replicas.log.repair(record.lsn, b"".join(encode_group([other], point, 0)[0]))

@@ -1,11 +1,12 @@
 """Replacing a segment with a copy in which some records have other bodies."""
 
+from contextlib import closing
 from random import Random
 
 import pytest
 
 from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.wal import DiskFull, Draft, LevelKV, Log, LogOptions, OutOfRange
+from chronosdb.wal import DiskFull, Draft, LevelKV, Log, LogOptions, OutOfRange, segment_copy
 from tests.crash.watch import Tally, Watch
 
 OPTIONS = LogOptions(segment_bytes=3000, max_record_bytes=1000, disk_reserve_bytes=0)
@@ -87,3 +88,26 @@ def test_compacting_the_views_removes_a_key_s_earlier_values(tmp_path, reopen):
     assert store.get(b"p/key") == b"empty"
     assert not [file for file in (tmp_path / "views").iterdir() if b"secret" in file.read_bytes()]
     store.close()
+
+
+def test_a_copy_ends_when_the_disk_fills_up(log, monkeypatch):
+    with closing(log.copy_segment(0)) as copy:
+        monkeypatch.setattr(copy, "_spendable", lambda: -1)
+        with pytest.raises(DiskFull):
+            list(copy.build([]))
+    assert not log.disk.exists(copy.path)
+    assert bodies(log) == BODIES
+
+
+def test_a_segment_that_ends_early_is_not_copied(log):
+    with closing(log.copy_segment(0)) as copy:
+        log.disk.resize(copy.target, 500)
+        with pytest.raises(OSError, match="ends early"):
+            list(copy.build([]))
+
+
+def test_a_large_copy_is_synced_piece_by_piece(log, monkeypatch):
+    monkeypatch.setattr(segment_copy, "_STEP_BYTES", 500)
+    monkeypatch.setattr(segment_copy, "_PIECE_BYTES", 1)
+    with closing(log.copy_segment(0)) as copy:
+        assert {log.disk.is_durable(copy.path) for _ in copy.build([])} == {True}

@@ -1,5 +1,7 @@
 """I18 on whole in-process nodes: one node loses synced data while another has missed it."""
 
+import errno
+
 import pytest
 import trio
 
@@ -12,6 +14,7 @@ from tests.support.data_loss import FileCopy, Snapshot, truncate_journal, trunca
 from tests.support.fixtures import fixture_of
 from tests.support.in_cluster import cluster
 from tests.support.partition_log import open_log
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("segment_kind")]
 
@@ -299,3 +302,35 @@ async def test_routine_removals_during_downtime_raise_no_alert(autojump_clock, r
         await start(leader)
         kept = [name.rpartition("-")[0] for name in leader.disk.listdir(PARTITIONS)]
         assert kept == ([] if replicas_respond else ["1-0.tail"])
+
+
+async def test_a_node_that_lost_only_its_fences_is_suspect(c, caplog):
+    _, hurt, _ = await roles(c)
+    await kill(hurt)
+    [fences] = [path for path in hurt.disk.files() if path.endswith("/fences")]
+    hurt.disk.unlink(fences)
+    await start(hurt)
+    assert "rolled back to an older state (its fences file was lost)" in caplog.text
+    assert await stored(c) == ["old"]
+
+
+async def test_a_reassigned_log_is_kept_until_there_is_space_to_set_it_aside(c, caplog):
+    async def unavailable(_peer, _body):
+        return b""
+
+    def refuse(call, details):
+        if call == "open" and str(details[0]).endswith(".tmp") and PARTITIONS in str(details[0]):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    leader, *others = await roles(c)
+    await kill(leader)
+    await publish(c, "a")
+    await reassign_away(c, leader, others[0])
+    for node in others:
+        node.mode._cluster.calls.serve("record", unavailable)
+    leader.disk.overheard = refuse
+    leader.launch()
+    await until(lambda: "cannot preserve the log" in caplog.text)
+    assert leader.disk.listdir(PARTITIONS) == ["1-0"]
+    leader.disk.overheard = lambda *_: None
+    await until(lambda: any(quarantine.TAIL in name for name in leader.disk.listdir(PARTITIONS)))

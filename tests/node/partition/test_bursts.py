@@ -91,3 +91,32 @@ async def test_a_node_below_level_4_refuses_the_options_and_limits_per_key(clock
                 with pytest.raises(Conflict, match="needs feature level 4"):
                     async with db.transaction() as tx:
                         tx.publish_many("t", events("a"), **options)
+
+
+async def test_a_keep_after_a_cancel_in_one_transaction_stores_its_event(db):
+    await db.publish("t", b"first", message_id="a", at=LATER)
+    async with db.transaction() as tx:
+        tx.cancel("t", "a")
+        tx.publish("t", b"second", message_id="a", at=LATER, if_pending="keep")
+    assert [one.payload async for one in db.pending("t")] == [b"second"]
+
+
+KEEP = {"message_id": "a", "if_pending": "keep", "until": "started"}
+
+
+async def test_a_keep_does_not_count_on_an_event_that_has_expired(db):
+    await db.create_group("t", "g", mode="shared")
+    await db.publish("t", b"first", **KEEP, expires_after=1)
+    await trio.sleep(2)
+    assert not (await db.publish("t", b"second", **KEEP)).duplicate
+
+
+async def test_a_keep_does_not_count_on_an_event_that_its_transaction_supersedes(db):
+    await db.create_group("t", "g", mode="shared")
+    await db.publish("t", b"first", message_id="a")
+    async with db.transaction() as tx:
+        tx.publish("t", b"second", message_id="a", replace=True, until="started", after=60)
+        tx.cancel("t", "a")
+        tx.publish("t", b"third", **KEEP)
+    async with db.consume("t", group="g", mode="shared") as jobs:
+        assert (await jobs.receive(2)).payload == b"third"

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
+import numpy as np
 import pytest
+import trio
 
+from chronosdb.node.partition.writing import producers
+from chronosdb.node.partition.writing.changes import CancelManyProposal, ChangeFoundProposal
+from chronosdb.node.partition.writing.proposals import AttemptsProposal, WriteProposal
+from chronosdb.node.partition.writing.restore import RestoreProposal
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import NotLeader
 from tests.node.partition.support import restart
+from tests.node.replication.cluster import FIRST, batch, begin_group, publish, world
+from tests.support.fixtures import fixture_of
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrences, owner
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("by", ["offset", "published", "fired"])
@@ -114,3 +125,72 @@ async def test_a_dead_letter_waits_for_space(clock):
         assert len(letter.payload) == 1_200_000
         await client.ack(letter)
         assert await client.drain(60_000) == []
+
+
+two = fixture_of(world, "a", "b")
+
+
+def _cancel_first(_leader, outcome):
+    return ChangeFoundProposal([(0, None)], None, outcome)
+
+
+def _cancel_both(_leader, outcome):
+    offsets = np.array([0, 1], np.int64)
+    return CancelManyProposal(offsets, range(2**62), outcome, cancel_id=None, repeated_key=b"k")
+
+
+def _restore(_leader, outcome):
+    one = batch("x")
+    return RestoreProposal(one, {0: 0}, b"request", outcome, latest=one, barred=lambda _: set())
+
+
+def _attempts(leader, outcome):
+    proposal = AttemptsProposal("g", leader.history().state.groups["g"])
+    proposal.add(None, b"", outcome)
+    return proposal
+
+
+@pytest.mark.parametrize("propose", [_cancel_first, _cancel_both, _restore, _attempts])
+async def test_a_deposed_leader_refuses_each_kind_of_queued_write(two, propose):
+    leader = await two.leader()
+    await begin_group(leader, "g")
+    outcomes = []
+    leader.pause_writes(True)
+    leader.submit(propose(leader, outcomes.append))
+    two.change(FIRST, leader="b", epoch=2)
+    await trio.sleep(1)
+    assert list(map(type, outcomes)) == [NotLeader]
+
+
+async def test_cancels_in_one_write_group_count_each_event_once(two):
+    leader = await two.leader()
+    await publish(leader, "x", "y", due_ms=START_MS + MINUTE_MS)
+    outcomes = []
+    for propose in (_cancel_first, _cancel_first, _cancel_both):
+        leader.submit(propose(leader, outcomes.append))
+    await trio.sleep(1)
+    assert outcomes == [([0], 0), ([], 0), 1]
+
+
+async def test_attempts_queued_behind_their_groups_deletion_are_not_written(two):
+    leader = await two.leader()
+    await begin_group(leader, "g")
+    outcomes = []
+    late = _attempts(leader, outcomes.append)
+    leader.end_group("g", outcomes.append)
+    await until(lambda: outcomes)
+    end_lsn = leader.applied_lsn
+    leader.submit(late)
+    await trio.sleep(1)
+    assert outcomes == [None, None]
+    assert leader.applied_lsn == end_lsn
+
+
+async def test_a_timeout_of_a_transaction_that_is_no_longer_open_writes_nothing(two):
+    leader = await two.leader()
+    end_lsn = leader.applied_lsn
+    outcomes = []
+    time_out = partial(producers.time_out, key=b"k", spare_id=1)
+    leader.submit(WriteProposal(time_out, outcomes.append, 100, sheddable=True))
+    assert await until(lambda: outcomes) == [None]
+    assert leader.applied_lsn == end_lsn

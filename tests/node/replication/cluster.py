@@ -5,8 +5,10 @@ The metadata is a plain dictionary, and the test acts as the controller by calli
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+import errno
+import os
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Any, Final
 
@@ -406,3 +408,18 @@ async def begin_group(partition: Partition, name: str) -> None:
     reply = Future[ChronosError | None]()
     partition.create_group(name, "earliest", reply.set)
     assert await reply.get() is None
+
+
+@contextmanager
+def no_space_for(host: Host, call: str, name: str) -> Iterator[None]:
+    """Fail each disk call of this kind with ENOSPC, if its path contains `name`."""
+
+    def refuse(heard: str, details: tuple[object, ...]) -> None:
+        if heard == call and name in str(details[0]):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    before, host.disk.overheard = host.disk.overheard, refuse
+    try:
+        yield
+    finally:
+        host.disk.overheard = before

@@ -7,6 +7,7 @@ from unittest.mock import ANY
 
 import pytest
 import trio
+from msgspec import structs
 from trio.testing import MockClock
 
 from chronosdb.node.configuration.settings import ConfigError
@@ -15,10 +16,13 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
+from chronosdb.node.replication import applier
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.follower import CommittedLost
 from chronosdb.node.replication.messages import (
     AppendItem,
+    AppendRequest,
+    AppendResponse,
     AppendResult,
     BadMessage,
     BeginItem,
@@ -27,6 +31,7 @@ from chronosdb.node.replication.messages import (
     Status,
     Trust,
     decode,
+    encode,
 )
 from chronosdb.wal import LogFailed
 from chronosdb.wire.errors import NotLeader
@@ -36,6 +41,7 @@ from tests.node.replication.cluster import (
     START_MS,
     Host,
     ReplicaCluster,
+    no_space_for,
     publish,
     world,
 )
@@ -458,3 +464,63 @@ async def test_a_log_reset_waits_for_disk_space(autojump_clock: MockClock) -> No
         w["b"].disk.capacity = 1 << 40
         await w.settled()
         assert w["b"].log().start_lsn > 0
+
+
+async def test_an_append_request_without_items_is_answered(two) -> None:
+    await two.leader()
+    body = await two["a"].life.calls.request("b", "append", encode(AppendRequest([])))
+    assert decode(body, AppendResponse).answers == []
+
+
+async def test_a_record_that_was_damaged_on_its_way_ends_the_session(two) -> None:
+    host = await _leaderless_follower(two)
+    end = host.log().end_lsn
+    session = await _begin(host, 2)
+    assert (await host.append(_item(2, session, end))).status is Status.OK
+    assert (await host.append(_item(2, session, end, b"rubbish" * 20))).status is Status.AGAIN
+    assert (await host.append(_item(2, session, end))).status is Status.AGAIN
+    assert host.log().end_lsn == end
+
+
+async def test_a_follower_that_cannot_note_its_regression_takes_no_records(two) -> None:
+    host = await _leaderless_follower(two)
+    item = structs.replace(_item(2, await _begin(host, 2), host.log().end_lsn), regressed=True)
+    with no_space_for(host, "open", "fences.tmp"):
+        assert (await host.append(item)).status is Status.FULL
+    assert (await host.append(item)).status is Status.OK
+
+
+async def test_a_node_with_a_stalled_disk_confirms_no_fence(two, monkeypatch) -> None:
+    host = await _leaderless_follower(two)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(host.life.env.disk_watch), "is_stalled", lambda _: True)
+        assert await two.fence(FIRST, 2) == {}
+    assert set(await two.fence(FIRST, 2)) == {"b"}
+
+
+async def test_an_outdated_assignment_is_ignored(two) -> None:
+    outdated = two.assignments[FIRST]
+    await two.settled()
+    assert await two.elect(prefer="b") == "b"
+    leader = await two.leader()
+    two["b"].replica_manager.assign(FIRST, outdated)
+    assert await publish(leader, "one") == Placement(0)
+
+
+async def test_records_that_left_the_followers_cache_are_applied_from_disk(two, monkeypatch):
+    monkeypatch.setattr(applier, "_KEPT_BYTES", 100)
+    await _leaderless_follower(two)
+    two.change(FIRST, leader="b", epoch=2, isr=("b",))
+    leader = await two.leader()
+    assert await leader.offsets_of([b"0", b"1", b"2"]) == [0, 1, 2]
+
+
+@pytest.mark.long
+async def test_a_follower_deletes_old_segments_once_it_can_note_that(autojump_clock) -> None:
+    async with world(autojump_clock, "a", "b", **SMALL) as w:
+        with no_space_for(w["b"], "open", ".start"):
+            await _fill(w, 40)
+            await trio.sleep(2)
+            assert w["b"].log().start_lsn == 0 < w["a"].log().start_lsn
+        await _fill(w, 20)
+        await until(lambda: w["b"].log().start_lsn)

@@ -250,3 +250,23 @@ async def test_an_idle_healthy_partition_is_not_polled(
         await publish(leader, "two")
         await trio.sleep(2)
         assert 1 <= len(looks) <= 4
+
+
+async def test_a_leader_adopts_the_isr_from_the_answer_to_its_proposal(two) -> None:
+    leader = await two.leader()
+    await two.settled()
+    two.deaf = frozenset("a")
+    two.cut_off("b")
+    with trio.fail_after(40):
+        assert await publish(leader, "one") == Placement(0)
+
+
+async def test_a_leader_adopts_no_isr_of_its_successor(two) -> None:
+    leader = await two.leader()
+    await two.settled()
+    two.deaf = frozenset("a")
+    two.cut_off("b")
+    two.change(FIRST, leader="b", epoch=2, isr=("b",))
+    with trio.move_on_after(40) as timeout:
+        await publish(leader, "one")
+    assert timeout.cancelled_caught

@@ -7,7 +7,7 @@ import trio
 from chronosdb.node.partition.removal import remove_partition
 from chronosdb.node.replication.messages import AppendItem, BeginItem, PlainPoint, Status
 from chronosdb.wal.journal_replay import read_journal
-from tests.node.replication.cluster import DATA, FIRST, Host, ReplicaCluster, publish
+from tests.node.replication.cluster import DATA, FIRST, Host, ReplicaCluster, no_space_for, publish
 
 
 async def _follower_with_a_journaled_tail(w: ReplicaCluster) -> tuple[Host, int]:
@@ -90,3 +90,17 @@ async def test_a_log_that_lost_replayed_records_is_incomplete(two) -> None:
     host.disk.write_file_atomic(path, old)
     await host.start()
     assert await two.fence(FIRST, 3) == {}
+
+
+async def test_a_journal_without_space_for_a_trim_is_deleted_whole(two) -> None:
+    host = two["b"]
+    for name in "xyz":
+        await publish(await two.leader(), name)
+    await two.settled()
+    records = host.records()
+    assert host.life.journal.nbytes
+    with no_space_for(host, "open", ".start"):
+        await host.life.loop.wait_for_trim()
+    assert host.life.journal.nbytes == 0
+    await host.crash()
+    assert host.records() == records

@@ -15,8 +15,17 @@ from chronosdb.node.replication.messages import TransferRequest
 from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import LogOptions
+from chronosdb.wire.errors import NotLeader
 from chronosdb.wire.messages import Subscribe
-from tests.node.replication.cluster import FIRST, publish, world
+from tests.node.replication.cluster import (
+    FIRST,
+    SMALL,
+    START_MS,
+    fill,
+    no_space_for,
+    publish,
+    world,
+)
 
 
 async def test_a_leader_without_a_lease_commits_but_does_not_serve(two) -> None:
@@ -148,3 +157,49 @@ async def test_a_sole_replica_is_elected_once_it_has_disk_space(autojump_clock: 
         await trio.sleep(1.1)
         assert await w.elect() == "a"
         assert await publish(await w.leader(), "one") == Placement(0)
+
+
+async def test_a_transfer_ends_at_once_when_its_leader_is_deposed(three) -> None:
+    leader = await three.leader()
+    three["c"].life.calls.serve_without_task("append", lambda *_: None)
+    await publish(leader, "one")
+    outcomes = []
+
+    async def transfer() -> None:
+        request = TransferRequest(1, 0, 1, "c")
+        outcomes.append(await three["a"].replica_manager.prepare_transfer(request))
+
+    three.nursery.start_soon(transfer)
+    await trio.sleep(0.5)
+    assert outcomes == []
+    three.change(FIRST, leader="b", epoch=2)
+    await trio.sleep(0.05)
+    assert outcomes == [False]
+
+
+async def test_a_leader_deletes_old_segments_once_it_can_note_that(autojump_clock) -> None:
+    async with world(autojump_clock, "a", **SMALL) as w:
+        await fill(w, "x", 40)
+        leader = await w.leader()
+        with no_space_for(w["a"], "open", ".start"):
+            await leader.trimmer.run(START_MS + 10_000)
+        assert w["a"].log().start_lsn == 0
+        await leader.trimmer.run(START_MS + 10_000)
+        assert w["a"].log().start_lsn > 0
+
+
+async def test_a_deposed_leader_deletes_no_segments(autojump_clock) -> None:
+    async def drop() -> None:
+        with pytest.raises(NotLeader):
+            await leader._committer.drop_before(leader.applied_lsn)
+
+    async with world(autojump_clock, "a", "b", **SMALL) as w:
+        await fill(w, "x", 15)
+        leader = await w.leader()
+        leader.pause_writes(True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(drop)
+            await trio.sleep(1)
+            w.change(FIRST, leader="b", epoch=2)
+        await drop()
+        assert len(w["a"].log().segments()) > 1

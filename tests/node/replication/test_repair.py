@@ -11,12 +11,32 @@ from trio.testing import MockClock
 
 from chronosdb.node.integrity.quarantine import ASIDE
 from chronosdb.node.partition.views.epochs import Extent
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing.committer import CommitOptions, Committer
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.replication.messages import AppendItem, BeginItem, RecordResponse, Status
+from chronosdb.node.replication import follower_progress, repair
+from chronosdb.node.replication.messages import (
+    AppendItem,
+    BeginItem,
+    RecordResponse,
+    Status,
+    encode,
+)
 from chronosdb.node.replication.repair import is_valid_source
 from chronosdb.wal import CorruptRecord, LogOptions, Record
 from chronosdb.wire.errors import NotLeader
-from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
+from tests.node.replication.cluster import (
+    FIRST,
+    START_MS,
+    Host,
+    ReplicaCluster,
+    batch,
+    no_space_for,
+    publish,
+    world,
+)
+from tests.support.data_loss import remove
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("segment_kind")
 
@@ -349,3 +369,192 @@ async def test_an_epochs_only_record_is_repaired_from_a_restarted_replica(autoju
             await w[name].start()
         await _whole(w["b"], records)
         assert w["b"].replica_manager.repairs.records == 1
+
+
+OLDEST: Final = f"{DIRECTORY}/{0:020d}.log"
+
+
+def _read_in_vain(host: Host, lsn: int) -> None:
+    """Meet a corrupt record as a reader does, which makes the node repair it."""
+    [replica] = host.replica_manager.replicas()
+    with pytest.raises(CorruptRecord):
+        replica.log.read(lsn)
+
+
+@pytest.mark.parametrize("name", ["a", "b"], ids=["leader", "follower"])
+async def test_a_bad_sector_at_the_end_of_an_open_log_is_repaired(autojump_clock, name):
+    """The log must be closed before that block can be written."""
+    async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
+        await _filled(w, 5)
+        host = w[name]
+        records = host.records()
+        host.empty_journal()
+        host.disk.break_sector(OLDEST, 0)
+        _read_in_vain(host, records[3].lsn)
+        await until(lambda: not host.disk.has_media_errors(OLDEST))
+        await _whole(host, records)
+        assert host.replica_manager.repairs.quarantined == 0
+        assert await w.elect(prefer=name) == name
+        assert await publish(await w.leader(), "after") == Placement(5)
+
+
+@pytest.mark.parametrize("fault", ["bad response", "bad record"])
+async def test_a_repair_passes_over_a_peer_that_sends_rubbish(autojump_clock, fault):
+    async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
+        await _filled(w, 5)
+        records = w["a"].records()
+        end_lsn = records[-1].next_lsn
+        zeros = encode(RecordResponse(0, end_lsn, [(1, 0)], end_lsn, True, bytes(100)))
+        body = zeros if fault == "bad record" else b"rubbish"
+        w["b"].life.calls.serve_without_task("record", lambda _peer, _body, respond: respond(body))
+        _flip(w["a"], records[3])
+        _read_in_vain(w["a"], records[3].lsn)
+        await _whole(w["a"], records)
+        assert w["a"].replica_manager.repairs.records == 1
+
+
+@pytest.mark.parametrize("hot_bytes", [0, 1 << 20], ids=["in a thread", "on the loop"])
+async def test_a_leader_repairs_a_corrupt_record_instead_of_sending_it(
+    autojump_clock, monkeypatch, caplog, hot_bytes
+):
+    monkeypatch.setattr(follower_progress, "_HOT_BYTES", hot_bytes)
+    async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
+        await w.settled()
+        await w["c"].crash()
+        await _filled(w, 5)
+        records = w["a"].records()
+        _flip(w["a"], records[3])
+        await w["c"].start()
+        await w.settled()
+        assert "partition t/0: cannot send a corrupt record to peer c" in caplog.text
+        assert w["c"].records() == records
+
+
+async def test_a_quarantine_waits_for_disk_space(autojump_clock):
+    async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
+        await _filled(w, 5)
+        host = w["b"]
+        records = host.records()
+        await host.stop()
+        _ruin(host)
+        with no_space_for(host, "open", "fences.tmp"):
+            await host.start()
+            await trio.sleep(3)
+            assert host.replica_manager.repairs.quarantined == 0
+        await until(lambda: host.replica_manager.repairs.quarantined)
+        await _whole(host, records)
+
+
+async def test_a_newer_epoch_reopens_a_log_whose_quarantine_found_no_space(autojump_clock):
+    async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
+        await _filled(w, 5)
+        host = w["b"]
+        records = host.records()
+        await w["a"].crash()
+        begun = await host.replica_manager._begin(BeginItem(1, 0, 2))
+        item = AppendItem(1, 0, 2, begun.session, records[3].lsn, 0, 0, None, True, b"")
+        with no_space_for(host, "open", DIRECTORY):
+            await host.append(item)
+            await trio.sleep(2.5)  # Between two attempts.
+            assert host.replica_manager.status(FIRST).role == "damaged"
+        assert await w.fence(FIRST, 3) == {}
+        await until(lambda: host.replica_manager.status(FIRST).role == "follower")
+        assert host.records() == records
+
+
+async def test_a_shortened_log_is_no_witness_while_the_loss_cannot_be_noted(autojump_clock):
+    async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
+        await _filled(w, 5)
+        host = w["b"]
+        records = host.records()
+        host.empty_journal()
+        await host.stop()
+        await w["a"].crash()
+        host.empty_journal()
+        host.views.delete_range(b"")
+        remove(host.disk, OLDEST.replace(".log", ".idx"))
+        host.disk.resize(OLDEST, 64 + records[3].lsn)
+        with no_space_for(host, "open", "fences.tmp"):
+            await host.start()
+            await trio.sleep(3)
+            assert host.replica_manager.status(FIRST).role == "opening"
+        await until(lambda: host.replica_manager.status(FIRST).role == "follower")
+        assert await w.fence(FIRST, 2) == {}
+
+
+async def test_a_leader_steps_down_if_a_slow_read_for_its_dedup_window_fails(autojump_clock):
+    commit = CommitOptions(dedup_window_ms=2000, checkpoint_interval_ms=3_600_000)
+    async with world(autojump_clock, "a", "b", log_options=SMALL, commit=commit) as w:
+        await _filled(w, 3)
+        await trio.sleep(1.5)
+        leader = await w.leader()
+        await publish(leader, "inside the window")
+        await trio.sleep(1)
+        records = w["a"].records()
+        _flip(w["a"], records[3])
+        outcomes: list[Any] = []
+        life = w["a"].life
+        life.env.disk_watch._read_on_loop = life.threads.read_on_loop
+        with life.threads.held("read_on_loop"):
+            leader.publish(batch("late"), outcomes.append)
+            await trio.sleep(0.01)
+        assert isinstance((await until(lambda: outcomes))[0], NotLeader)
+        await _whole(w["a"], records)
+
+
+def _meet_corruption(*_: object) -> None:
+    raise CorruptRecord(0, "injected")
+
+
+async def test_a_leader_that_cannot_apply_a_commit_leaves_it_to_its_successor(two, monkeypatch):
+    leader = await two.leader()
+    with monkeypatch.context() as patch:
+        patch.setattr(Committer, "_apply", _meet_corruption)
+        assert isinstance(await publish(leader, "one"), NotLeader)
+    assert await two.elect(prefer="b") == "b"
+    assert await (await two.leader()).offsets_of([b"one"]) == [0]
+
+
+async def test_no_checkpoint_follows_one_that_met_corruption(two, monkeypatch):
+    leader = await two.leader()
+    with monkeypatch.context() as patch:
+        patch.setattr(PartitionState, "prepare_checkpoint", _meet_corruption)
+        with pytest.raises(CorruptRecord):
+            await leader._committer.save_views()
+    with pytest.raises(CorruptRecord):
+        await leader._committer.save_views()
+
+
+async def test_a_repair_that_begins_inside_a_bad_block_replaces_all_of_it(autojump_clock):
+    async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
+        await _filled(w, 35)
+        host = w["a"]
+        records = host.records()
+        host.empty_journal()
+        host.disk.break_sector(OLDEST, 4096)
+        [replica] = host.replica_manager.replicas()
+        assert await replica.repair_record(
+            replica.opened, next(r.lsn for r in records if r.lsn > 6000)
+        )
+        assert host.records() == records
+
+
+async def test_a_read_error_during_the_repair_of_a_closed_log_only_delays_it(
+    autojump_clock, monkeypatch
+):
+    async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
+        await _filled(w, 5)
+        host = w["b"]
+        records = host.records()
+        await host.stop()
+        _flip(host, records[-2])
+        w.cut_off("b")
+        with monkeypatch.context() as patch:
+            patch.setattr(repair, "extent_around", _meet_corruption)
+            await host.start()
+            await trio.sleep(3)
+        await w["a"].stop()
+        w.hosts.heal()
+        await w["a"].start()
+        await _whole(host, records)
+        assert host.replica_manager.repairs.records == 1

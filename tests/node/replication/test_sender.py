@@ -12,8 +12,9 @@ from trio.testing import MockClock
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.frames import Channel
 from chronosdb.node.replication.sender import Sender
-from tests.node.replication.cluster import FIRST, publish, world
+from tests.node.replication.cluster import FIRST, batch, publish, world
 from tests.support.soak import soak
+from tests.support.waiting import until
 
 
 @pytest.mark.long
@@ -69,3 +70,27 @@ async def test_a_follower_on_a_slow_link_catches_up(two, events: int, nbytes: in
     two.hosts.bytes_per_s = 50_000
     await two["b"].start()
     await two.settled(within_s=300)
+
+
+async def test_a_bad_response_counts_as_no_copy_and_the_records_are_sent_again(two) -> None:
+    leader = await two.leader()
+    await two.settled()
+    follower = two["b"].life
+    follower.calls.serve_without_task("append", lambda _peer, _body, respond: respond(b"rubbish"))
+    outcomes: list[Any] = []
+    leader.publish(batch("one"), outcomes.append)
+    await trio.sleep(1)
+    assert outcomes == []
+    follower.calls.serve_without_task("append", follower.replica_manager._serve_append)
+    assert await until(lambda: outcomes) == [Placement(0)]
+
+
+async def test_a_request_that_cannot_be_queued_is_sent_again(two, monkeypatch) -> None:
+    leader = await two.leader()
+    await two.settled()
+    outcomes: list[Any] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(type(two["a"].life.calls), "call", lambda *_: None)
+        leader.publish(batch("one"), outcomes.append)
+        await trio.sleep(1)
+    assert await until(lambda: outcomes) == [Placement(0)]

@@ -8,7 +8,9 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument
+from chronosdb.node.replication import leader
 from chronosdb.node.splitting.copier import Copier
+from chronosdb.wal import DiskFull
 from tests.node.splitting.support import KEYS, drain, fill, folders
 from tests.support.feature_levels import NAMES, mixed
 from tests.support.http_api import Api
@@ -225,3 +227,24 @@ async def test_an_http_batch_that_has_no_time_left_after_a_split_may_be_repeated
         response = await Api(node).send("POST", "/topics/t/batch", json={"events": [timer]})
     assert response.status_code == 503
     assert "partition count" in response.text
+
+
+@pytest.mark.long
+async def test_a_leader_without_space_to_finish_a_split_gives_way(clock):
+    def refuse_once(*_):
+        monkeypatch.undo()
+        refused.append(True)
+        raise DiskFull("no space")
+
+    refused = []
+    async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
+        await trio.sleep(2)
+        await db.create_topic("t")
+        await fill(db, "old")
+        before = sorted([one.message_id async for one in db.replay("t")])
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            monkeypatch.setattr(leader, "append_synced", refuse_once)
+            await db.split_topic("t", 2)
+            after = sorted([one.message_id async for one in db.replay("t")])
+        assert refused
+        assert after == before

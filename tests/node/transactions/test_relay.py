@@ -8,6 +8,10 @@ from chronosdb.node.broker import relay
 from chronosdb.node.integrity.republish import Republisher
 from chronosdb.node.monitoring.readings import Reading
 from chronosdb.node.partition.views import outbox
+from chronosdb.node.partition.writing.failed_effects import dead_letters
+from chronosdb.wire import EventBatch, Row, encode_batch
+from chronosdb.wire.effects import Effects, Verb
+from chronosdb.wire.messages import LogName
 from tests.node.backup.support import Vault, new_cluster
 from tests.node.transactions.support import forward, letters, partition_of, stage, stored
 from tests.support.in_cluster import cluster
@@ -215,3 +219,14 @@ async def test_republishing_repeats_replacements_and_reports_unrelayed_effects(a
             assert report.published == published
             assert report.rejected == 1
             assert [one.payload async for one in db.pending("out")] == [b"new"]
+
+
+def test_an_erased_effect_that_fails_gets_no_dead_letter():
+    rows = [Row(name, 1, name, b"", name) for name in (b"erased", b"kept")]
+    effects = Effects(bytes([Verb.PUBLISH]) * 2, EventBatch(encode_batch(rows)))
+    effects = effects._replace(batch=EventBatch(effects.batch.blanked([0])))
+    reasons = dict.fromkeys(range(2), "the topic was deleted")
+    [entry] = dead_letters(
+        LogName("t", 1, 0), effects, reasons, origin=0, now_ms=1, record_bytes=100_000
+    )
+    assert list(EventBatch(entry.batch).keys()) == [b"kept"]
