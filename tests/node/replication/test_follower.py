@@ -36,6 +36,7 @@ from chronosdb.node.replication.messages import (
 from chronosdb.wal import LogFailed
 from chronosdb.wire.errors import NotLeader
 from tests.node.replication.cluster import (
+    DATA,
     FIRST,
     SMALL,
     START_MS,
@@ -524,3 +525,21 @@ async def test_a_follower_deletes_old_segments_once_it_can_note_that(autojump_cl
             assert w["b"].log().start_lsn == 0 < w["a"].log().start_lsn
         await _fill(w, 20)
         await until(lambda: w["b"].log().start_lsn)
+
+
+async def test_a_log_that_is_rolled_back_after_a_clean_stop_is_no_witness(two) -> None:
+    """The stop deletes the journal, so only the watermarks know of its last records."""
+    host = two["b"]
+    await publish(await two.leader(), "old")
+    await two.settled()
+    host.empty_journal()
+    path = f"{DATA.partition(FIRST.directory)}/{0:020d}.log"
+    old = host.disk.read_file(path)
+    await publish(await two.leader(), "new")
+    await host.stop()
+    await two["a"].crash()
+    host.disk.write_file_atomic(path, old)
+    host.disk.unlink(path.replace(".log", ".idx"))
+    host.views.delete_range(b"")
+    await host.start()
+    assert await two.fence(FIRST, 2) == {}

@@ -708,7 +708,11 @@ class Log(ReadableLog):
                 if self._tail_repair is not None and self._tail_repair[0] is self._reader.view:
                     self._tail_repair[1]()
                 with self._fail_stop:
-                    self._seal(segment)
+                    segment.trim()
+                if self._flushed_lsn < self.end_lsn:  # The journal may now forget these records.
+                    self.end_commit(None)
+                with self._fail_stop:
+                    self._write_sidecars(segment)
         except DiskFull:
             # The records are durable; only the sidecar did not fit.
             assert self._flushed_lsn == self.end_lsn
@@ -898,10 +902,13 @@ class Log(ReadableLog):
 
     def _seal(self, segment: SegmentWriter) -> None:
         """Cut preallocated space off the last segment, sync it, and write its index file."""
-        end_lsn = self.end_lsn
         segment.trim()
-        self._synced_lsn = self._flushed_lsn = end_lsn
-        write_sidecar(self.disk, self.directory, segment.base_lsn, self._index, end_lsn)
+        self._synced_lsn = self._flushed_lsn = self.end_lsn
+        self._write_sidecars(segment)
+
+    def _write_sidecars(self, segment: SegmentWriter) -> None:
+        """Write the index file of the synced last segment, and those that readers have rebuilt."""
+        write_sidecar(self.disk, self.directory, segment.base_lsn, self._index, self.end_lsn)
         # Readers must not write these: racing with a truncation, they could store a stale one.
         for start, end, index in self._reader.rebuilt_sidecars():
             write_sidecar(self.disk, self.directory, start.lsn, index, end.lsn)
