@@ -430,6 +430,23 @@ async def test_a_leader_repairs_a_corrupt_record_instead_of_sending_it(
         assert w["c"].records() == records
 
 
+async def test_a_log_whose_directory_vanishes_before_its_repair_is_copied_again(autojump_clock):
+    async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
+        await _filled(w, 5)
+        host = w["b"]
+        records = host.records()
+        await host.stop()
+        _ruin(host)
+        w.cut_off("b")
+        await host.start()
+        remove(host.disk, DIRECTORY)
+        await trio.sleep(3)
+        w.hosts.heal()
+        await publish(await w.leader(), "after")
+        await w.settled()
+        assert host.records()[: len(records)] == records
+
+
 async def test_a_quarantine_waits_for_disk_space(autojump_clock):
     async with world(autojump_clock, "a", "b", log_options=SMALL) as w:
         await _filled(w, 5)

@@ -604,11 +604,11 @@ class Replica:
                 self._high_watermark = 0
                 self._context.repairer.repairs.quarantined += 1
                 logger.error(
-                    "partition %s: the log is unusable (%s); it was quarantined as %s and will be"
-                    " copied again from the leader",
+                    "partition %s: the log is unusable (%s); it was %s and will be copied again"
+                    " from the leader",
                     self._name,
                     why,
-                    aside,
+                    f"quarantined as {aside}" if aside else "deleted",
                 )
                 await self._open_log(0)
         except DiskFull as error:
@@ -618,11 +618,13 @@ class Replica:
             return False
         return True
 
-    def _move_aside(self, why: Exception) -> str:
-        """Rename the closed log's directory for quarantine (blocking I/O); return the new path."""
+    def _move_aside(self, why: Exception) -> str | None:
+        """Quarantine the closed log's directory (blocking I/O); return the new path, if any."""
         env = self._plan.env
         directory = self._plan.directory
-        if isinstance(why, CommittedLost):
+        if not env.disk.exists(directory):  # An operator has deleted the damaged log.
+            aside = None
+        elif isinstance(why, CommittedLost):
             manifest = Manifest(self.identity.topic, why.lsn, env.clock.now_ms())
             aside = quarantine(env.disk, directory, manifest)
         else:
