@@ -154,3 +154,11 @@ async def test_redeploying_a_fleet_causes_no_dead_letter(tmp_path: Path) -> None
     counts = await redeploy(tmp_path, "standalone", 2, 2)
     assert counts["workers past the grace period"]
     assert counts["missing"] == counts["dead letters"] == 0
+
+
+def test_a_worker_refuses_the_options_of_tasks(tmp_path, monkeypatch, capsys) -> None:
+    (tmp_path / "plain_app.py").write_text("from chronosdb.client import Worker; worker = Worker()")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    assert run(["worker", "plain_app", "--concurrency", "2"]) == 2
+    assert "need a Tasks" in capsys.readouterr().err

@@ -155,3 +155,10 @@ def test_ctrl_c_exits_silently_with_code_130(broker, monkeypatch, capsys) -> Non
         code = run(["publish", "orders", "--file", "-"], connect=broker.connect)
     assert code is Exit.INTERRUPTED
     assert capsys.readouterr().err == ""
+
+
+def test_a_listing_of_jobs_takes_either_a_state_or_statuses(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert run(["group", "events", "t", "g", "--state=running", "--status=failed"]) == Exit.USAGE
+    assert "either --state or --status" in capsys.readouterr().err

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event
-from chronosdb.node.fired import finished
+from chronosdb.node.fired import finished, tallying
 from chronosdb.node.frontends.http.routes import replay
 from tests.node.fired.support import consume
 from tests.support.http_api import Api, ids
@@ -113,3 +113,32 @@ async def test_the_table_says_that_retention_has_shortened_its_period(clock):
         assert table["tasks"] == []
         assert table["more"]
         assert not (await Api(node).get(TASKS, since="now"))["more"]
+
+
+async def test_a_search_finds_all_failures_of_a_block_with_more_rows_than_a_step(
+    node, db, monkeypatch
+):
+    monkeypatch.setattr(finished, "_SEARCH_ROWS", 2)
+    await publish(db, 0, 10)
+    await run(db, 10, failing({1, 3, 5, 7, 9}))
+    await node.restart()
+    assert ids(await Api(node).pages(REPLAY, by="fired", status="failed")) == list("13579")
+
+
+async def test_the_table_says_how_many_jobs_have_a_name_too_many(node, db, monkeypatch):
+    monkeypatch.setattr(tallying, "_NAMES_MAX", 1)
+    await db.publish_many("t", [Event(payload=b"", meta={"task": name}) for name in "abab"])
+    table = await Api(node).get(TASKS)
+    assert [task["statuses"] for task in table["tasks"]] == [{"waiting": 2}]
+    assert table["uncounted"] == 2
+
+
+async def test_the_table_takes_a_smaller_sample_if_the_groups_are_far_apart(node, db, monkeypatch):
+    monkeypatch.setattr(tallying, "_OUTCOMES_MAX", 20)
+    await publish(db, 0, 100)
+    await run(db, 10, lambda _: "failed")
+    table = await Api(node).get(TASKS)
+    statuses = table["tasks"][0]["statuses"]
+    assert set(statuses) == {"failed", "waiting"}
+    assert sum(statuses.values()) <= 20
+    assert table["uncounted"] == 90 - statuses["waiting"]

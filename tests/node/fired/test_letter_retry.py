@@ -19,6 +19,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.batch import TARGETED
 from chronosdb.wire.errors import Overloaded
 from chronosdb.wire.letters import FailureInfo
+from tests.node.partition.support import SMALL
 from tests.node.transactions.support import partition_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
@@ -257,3 +258,13 @@ async def test_an_export_omits_the_copy_that_a_retry_stored(clock):
         await _print(app, "t", "offset", partial(db.replay, "t"), 2, follow=False)
         clock.autojump_threshold = 0
         assert [msgspec.json.decode(line)["message_id"] for line in lines] == [*names, "z"]
+
+
+async def test_a_retry_splits_a_batch_that_is_too_large_for_a_segment(clock):
+    async with topic_broker(clock, topic=ONCE, **SMALL) as (node, _), node.library() as db:
+        for name in "abcde":
+            await db.publish("t", bytes(SMALL["segment_bytes"] // 4), message_id=name)
+            await read(db, "g", fail=True)
+        assert await db.dlq.retry("t") == 5
+        assert [event.message_id for event in await read(db, "g")] == list("abcde")
+        assert await listed(db) == []

@@ -7,8 +7,11 @@ import trio
 
 from chronosdb.client import AuthError, Conflict, ErrorTrace, InvalidArgument, Worker
 from chronosdb.client.consuming import reports
+from chronosdb.node.fired import outcomes
+from chronosdb.node.fired import reports as node_reports
 from chronosdb.node.fired.finished import read_finished
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.views import resets
 from chronosdb.wire import messages as m
 from tests.node.backup.support import source
 from tests.node.fired.reporting import MOVES, STAYS, leader, start_acked, told
@@ -528,3 +531,46 @@ async def test_before_the_upgrade_is_finalized_a_report_still_acks(autojump_cloc
             assert len(now.failures) == failures
             with pytest.raises(Conflict, match="feature level 8"):
                 await db.update_group("t", "g", history=True)
+
+
+async def test_a_large_story_keeps_the_newest_tracebacks_and_all_reasons(db, monkeypatch):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        for _ in range(2):
+            await (await anext(events)).nack(0, error=key_error())
+    old, new = (await outcome(db)).failures
+    monkeypatch.setattr(outcomes, "_TRACEBACK_BYTES", len(new.traceback) + 200)
+    failures = (await outcome(db)).failures
+    assert [one.traceback for one in failures] == ["", new.traceback]
+    assert [one.reason for one in failures] == [old.reason, new.reason]
+
+
+async def test_a_reset_during_a_report_leaves_the_job_waiting(db, monkeypatch):
+    read = node_reports.MarkReader.of
+
+    async def slow_read(*arguments):
+        await trio.sleep(2)
+        return await read(*arguments)
+
+    await queue_up(db, "a")
+    async with consume(db, reserves=True) as events:
+        event = await start_acked(events, will_report=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(node_reports.MarkReader, "of", slow_read)
+        event.report("failed")
+        await trio.sleep(1)
+        await db.reset_group("t", "g", to="earliest")
+    await trio.sleep(5)
+    assert (await outcome(db)).status == "waiting"
+    assert await drained(db) == "a"
+
+
+async def test_jobs_before_a_forgotten_reset_are_no_successes(db, monkeypatch):
+    monkeypatch.setattr(resets, "_STARTS_MAX", 2)
+    for name in "abc":
+        await queue_up(db, name)
+        async with consume(db) as events:
+            (await anext(events)).report("failed")
+        await db.reset_group("t", "g", to="latest")
+    statuses = [(await outcome(db, name)).status for name in "abc"]
+    assert statuses == ["skipped", "skipped", "failed"]

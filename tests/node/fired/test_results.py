@@ -3,9 +3,10 @@
 import pytest
 import trio
 
-from chronosdb.client import Conflict, InvalidArgument, Worker
+from chronosdb.client import Conflict, InvalidArgument, Timeout, Worker
 from chronosdb.node.fired import running
 from chronosdb.node.partition.stored import records
+from chronosdb.wal import OutOfRange
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
 from tests.node.backup.support import source
@@ -14,6 +15,7 @@ from tests.node.fired.support import CANARY, consume, finished, holders, outcome
 from tests.node.partition.support import KB, NODE, SHORT, SMALL, days, fill_up, restart_and_wait
 from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.in_process import topic_broker
+from tests.support.kafka import kafka_broker
 from tests.support.partition_log import open_log
 
 LARGEST = "x" * (MAX_RESULT_BYTES - 2)
@@ -364,3 +366,97 @@ async def test_before_the_upgrade_is_finalized_a_new_ending_has_its_old_name(
                 (await anext(events)).report(ending)
             await trio.sleep(1)
             assert (await outcome(db)).ended_as == stored
+
+
+async def test_a_sweep_in_steps_keeps_the_progress_of_a_running_job(db, monkeypatch):
+    monkeypatch.setattr(running, "_SWEEP_STEP", 1)
+    await queue_up(db, "ab")
+    async with consume(db) as events:
+        first, second = await anext(events), await anext(events)
+        first.progress(1)
+        second.progress(2)
+        await trio.sleep(3)
+        await first.ack()
+        await trio.sleep(running._SWEEP_CHECKS + 1)
+        assert (await outcome(db, "b")).progress == 2
+
+
+async def test_a_success_whose_result_retention_has_just_deleted_is_unknown(node, db, monkeypatch):
+    await finish_one(db, 7)
+    log = leader(node).history().log
+    [mark] = leader(node).outcomes.marks(0, 1, for_stories=True)
+    read = type(log).read
+
+    def read_the_rest(self, lsn):
+        if lsn == mark.lsn:
+            raise OutOfRange("deleted")
+        return read(self, lsn)
+
+    monkeypatch.setattr(type(log), "read", read_the_rest)
+    assert (await outcome(db)).status == "unknown"
+
+
+async def test_an_ended_transaction_takes_no_result(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        async with (await anext(events)).transaction() as tx:
+            tx.set_result(1)
+        with pytest.raises(RuntimeError, match="set its result inside"):
+            tx.set_result(2)
+    assert (await outcome(db)).result == 1
+
+
+@pytest.mark.parametrize("then", ["ack_nowait", "release"])
+async def test_nothing_overtakes_the_report_of_a_result(db, then):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        event.report("succeeded", result=7)
+        getattr(event, then)()
+        assert await events.receive(2) is None
+    assert (await outcome(db)).result == 7
+
+
+async def test_an_ack_times_out_behind_its_report_and_the_result_is_kept(node):
+    async with node.library(timeout_s=2) as db:
+        await queue_up(db, "a")
+        async with consume(db) as events:
+            event = await anext(events)
+            await node.crash()
+            event.report("succeeded", result=7)
+            with pytest.raises(Timeout, match="confirmed the reports"):
+                await event.ack()
+            await node.start()
+            await trio.sleep(10)
+        assert (await outcome(db)).result == 7
+
+
+async def test_a_kafka_group_takes_no_report(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        await queue_up(db, "a")
+        topics = [{"name": "t", "partitions": [{"committed_offset": 0}]}]
+        await raw.request("offset_commit", 8, group_id="g", topics=topics)
+        attempt = m.Reported(0, 1, "failed", 0, None)
+        with pytest.raises(Conflict, match="takes no reports"):
+            await db._cluster.call(
+                m.ReportJobs(0, "t", 0, "g", 0, m.Reporter("", "", "", 1), [attempt])
+            )
+        assert (await db.group("t", "g")).lag == 1
+
+
+async def test_a_result_that_is_no_unicode_is_refused(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        with pytest.raises(InvalidArgument, match="cannot be encoded"):
+            event.report("succeeded", result="\ud800")
+
+
+async def test_a_report_after_the_close_of_its_client_is_logged_and_acks_nothing(node, db, caplog):
+    await queue_up(db, "a")
+    async with node.library() as other, consume(other) as events:
+        event = await anext(events)
+    event.report("succeeded", result=7)
+    await trio.sleep(1)
+    assert (await outcome(db)).result is None
+    assert "the client is closed" in caplog.text

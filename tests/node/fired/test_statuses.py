@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import InvalidArgument
+from chronosdb.node.fired import running
 from chronosdb.node.fired.reports import Reports
 from chronosdb.wire.statuses import ENDINGS, STATUSES
 from tests.node.fired.reporting import MOVES, STAYS, abandon, leader, start_acked
@@ -364,3 +365,30 @@ async def test_a_listing_refuses_what_it_cannot_select(db):
         await anext(db.group_events("t", "g", state="failed"))
     with pytest.raises(InvalidArgument, match="only one of state and status"):
         await anext(db.group_events("t", "g", state="running", status="failed"))
+
+
+async def test_more_lost_jobs_than_one_note_holds_are_all_found(node, db, monkeypatch):
+    monkeypatch.setattr(running, "_LOST_JOBS", 1)
+    await queue_up(db, "abcde")
+    async with node.library() as other, consume(other, reserves=True) as events:
+        for name in "abcde":
+            event = await start_acked(events)
+            if name in "bd":
+                event.report("succeeded")
+    await trio.sleep(AWAY_S)
+    assert await listed(db, "lost") == "ace"
+
+
+async def test_a_listing_of_a_group_that_is_deleted_meanwhile_is_empty(node, db, monkeypatch):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        (await anext(events)).report("failed")
+    give_way = type(leader(node)).give_way
+
+    async def delete_first(self):
+        monkeypatch.setattr(type(self), "give_way", give_way)
+        async with node.library() as other:
+            await other.delete_group("t", "g")
+
+    monkeypatch.setattr(type(leader(node)), "give_way", delete_first)
+    assert await listed(db, "failed") == ""

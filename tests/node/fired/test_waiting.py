@@ -7,7 +7,9 @@ import trio
 
 from chronosdb.client import AuthError, ChronosError, NotFound, Timeout
 from chronosdb.node.api.operations import waiting
-from chronosdb.node.fired import leader_waits
+from chronosdb.node.fired import leader_waits, short_waits
+from chronosdb.node.runtime.resources.budget import Budget
+from chronosdb.wal import DiskFull
 from tests.node.fired.reporting import MOVES, STAYS, abandon, start_acked
 from tests.node.fired.support import consume, queue_up
 from tests.support.secured import secured_broker, token_of
@@ -294,4 +296,103 @@ async def test_an_unexpected_error_fails_only_its_wait(node, db, monkeypatch, ca
     caplog.clear()
     async with waiter(db) as ended, consume(db) as events:
         await (await anext(events)).ack()
+    assert ended[0].status == "succeeded"
+
+
+@pytest.mark.parametrize(
+    ("how", "status"), [("dead letter", "failed"), ("stop", "terminated"), ("pause", "succeeded")]
+)
+async def test_a_wait_for_a_running_job_ends_with_its_story(db, how, status):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        async with waiter(db, group="g") as ended:
+            if how == "dead letter":
+                await event.dead_letter("bad")
+            elif how == "stop":
+                await db.cancel("t", "a", running=True)
+                event.report("terminated")
+            else:
+                await db.pause_group("t", "g")
+                await event.ack()
+            await trio.sleep(1)
+    assert ended[0].status == status
+    assert ended[0].groups == (await db.story("t", "a", group="g")).groups
+
+
+async def test_a_wait_for_a_job_that_fired_long_ago_gets_its_own_result(db):
+    names = [str(n) for n in range(short_waits._RECORDS)]
+    for name in "a", *names:
+        await queue_up(db, [name])
+    async with consume(db) as events, waiter(db, group="g") as ended:
+        for _ in range(len(names) + 1):
+            event = await anext(events)
+            event.report("succeeded", result=event.message_id)
+    assert ended[0].of("g").result == "a"
+
+
+async def test_a_wait_that_is_given_up_during_a_read_leaves_nothing(node, db, monkeypatch):
+    step = type(waits(node))._step
+
+    async def slow_step(*arguments):
+        await trio.sleep(5)
+        return await step(*arguments)
+
+    monkeypatch.setattr(type(waits(node)), "_step", slow_step)
+    await queue_up(db, "a")
+    async with waiter(db):
+        assert waits(node).count == 1
+    await trio.sleep(10)
+    assert waits(node).count == 0
+    assert not waits(node)._watches
+
+
+async def test_a_wait_does_not_fail_for_want_of_memory_for_its_answer(db, monkeypatch):
+    await queue_up(db, "a")
+    async with consume(db) as events, waiter(db) as ended:
+        with monkeypatch.context() as patch:
+            patch.setattr(Budget, "is_tight", True)
+            await (await anext(events)).ack()
+            await trio.sleep(0.01)
+        await trio.sleep(5)
+    assert ended[0].status == "succeeded"
+
+
+async def test_a_wait_ends_at_a_retry_whose_job_was_not_sent_again(db):
+    await queue_up(db, "a")
+    async with waiter(db) as ended, consume(db) as events:
+        (await anext(events)).report("retried")
+    assert ended[0].status == "retried"
+
+
+async def test_a_wait_for_a_job_with_an_expiry_ends_with_its_result(db):
+    await db.publish("t", b"", message_id="a", expires_after=90)
+    async with consume(db) as events:
+        event = await anext(events)
+        async with waiter(db, group="g") as ended:
+            event.report("succeeded", result=7)
+    assert ended[0].of("g").result == 7
+
+
+async def test_a_wait_for_a_running_job_ends_at_a_reset(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        await anext(events)
+        async with waiter(db, group="g") as ended:
+            await db.reset_group("t", "g", to="latest", force=True)
+            await trio.sleep(1)
+    assert ended[0].status == "skipped"
+
+
+async def test_a_wait_outlasts_a_read_that_the_log_refuses(node, db, monkeypatch):
+    async def fail(*_):
+        raise DiskFull("no space")
+
+    await queue_up(db, "a")
+    step = type(waits(node))._step
+    monkeypatch.setattr(type(waits(node)), "_step", fail)
+    async with waiter(db) as ended, consume(db) as events:
+        monkeypatch.setattr(type(waits(node)), "_step", step)
+        await (await anext(events)).ack()
+        await trio.sleep(5)
     assert ended[0].status == "succeeded"

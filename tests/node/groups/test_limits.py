@@ -196,3 +196,15 @@ async def test_a_limited_group_goes_on_through_a_planned_stop(clock, limit, part
             await nodes[leaders[partition]].stop()
             assert 32 <= await calls.during(2) <= 44
     assert calls.peak <= limit.get("concurrency", 12)
+
+
+async def test_an_event_that_comes_back_unstarted_costs_none_of_the_rate(node, db):
+    api = Api(node)
+    await db.create_group("t", "g")
+    await db.update_group("t", "g", rate=0.1)
+    await db.publish("t", b"", message_id="a")
+    path = "/topics/t/groups/g"
+    [event] = (await api.post(f"{path}/pull", wait=1))["events"]
+    await api.post(f"{path}/release", 204, receipts=[event["receipt"]], started=False)
+    [event] = (await api.post(f"{path}/pull", wait=1))["events"]
+    assert event["attempt"] == 1

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import socket
+import sys
 import threading
+from contextlib import closing
 
 import pytest
 import trio
 import trio.testing
 
 from chronosdb.node.runtime.environment import TcpNetwork
+from chronosdb.node.runtime.network.socket_passing import ConnectionReceiver, ConnectionSender
+from chronosdb.node.runtime.network.streams import TcpListener
 from tests.node.runtime.support import connection
 
 #: Larger than the socket buffers.
@@ -115,3 +120,36 @@ async def test_a_closed_port_is_told_from_other_failures() -> None:
         unused.bind(("127.0.0.1", 0))
         with pytest.raises(ConnectionRefusedError):
             await TcpNetwork().open_stream(*unused.getsockname())
+
+
+async def test_a_closing_listener_hands_over_the_connections_that_wait() -> None:
+    [listening] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    async with await trio.testing.open_stream_to_socket_listener(listening) as client:
+        await trio.lowlevel.wait_readable(listening.socket)
+        [stream] = TcpListener(listening).close_after_waiting()
+        async with stream:
+            await client.send_all(b"x")
+            assert await stream.receive_some() == b"x"
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="connections are not passed there")
+async def test_a_closing_receiver_hands_over_the_passed_connections_and_takes_no_more() -> None:
+    with closing(ConnectionSender()) as sender:
+        receiver = ConnectionReceiver(os.dup(sender.far_end.fileno()))
+        async with connection() as (near, far):
+            assert sender.send(near)
+            [stream] = receiver.close_after_waiting()
+            async with stream:
+                assert not sender.send(near)
+                await far.send_all(b"x")
+                assert await stream.receive_some() == b"x"
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="connections are not passed there")
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_receiver_whose_sender_has_ended_waits_without_failing() -> None:
+    with closing(ConnectionSender()) as sender:
+        receiver = ConnectionReceiver(os.dup(sender.far_end.fileno()))
+    async with receiver:
+        with pytest.raises(trio.TooSlowError), trio.fail_after(60):
+            await receiver.accept()

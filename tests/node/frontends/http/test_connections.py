@@ -1,15 +1,18 @@
 """HTTP/1.1 connections: requests in pieces, limits, what a request costs, and its metric."""
 
+import errno
 import json
 from contextlib import AsyncExitStack, suppress
 
 import pytest
 import trio
-from trio.testing import wait_all_tasks_blocked
+from trio.testing import open_stream_to_socket_listener, wait_all_tasks_blocked
 
 from chronosdb.node.frontends.http import fallback
+from chronosdb.node.frontends.http import server as http_server
 from chronosdb.node.frontends.http.exchange import encode_head
 from chronosdb.node.frontends.http.routes import consuming
+from chronosdb.node.runtime.network.streams import TcpListener
 from tests.process.http_protocol import cases
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.http_api import standalone_api
@@ -212,3 +215,28 @@ async def test_requests_are_counted_by_template_and_status_class(clock):
             ("other", "other", "4xx"): 1,
             ("POST", "/api/v1/topics/{topic}/groups/{group}/pull", "abandoned"): 1,
         }
+
+
+async def test_a_connection_that_cannot_be_accepted_before_the_close_is_served(monkeypatch, caplog):
+    refused = trio.Event()
+
+    async def refuse(_):
+        refused.set()
+        raise OSError(errno.EMFILE, "too many open files")
+
+    monkeypatch.setattr(TcpListener, "accept", refuse)
+    monkeypatch.setattr(http_server, "_LAST_IDLE_S", 60)
+    server = server_of(echo, idle_timeout_ms=60_000)
+    [listening] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    client = await open_stream_to_socket_listener(listening)
+    async with client, trio.open_nursery() as nursery:
+        await client.send_all(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")
+        await trio.lowlevel.wait_readable(listening.socket)
+        nursery.start_soon(server.run, [TcpListener(listening)])
+        await refused.wait()
+        server.drain()
+        await server.close(in_cluster=False)
+        response = b"".join([data async for data in client])
+        nursery.cancel_scope.cancel()
+    assert response.startswith(b"HTTP/1.1 200")
+    assert "cannot accept an HTTP connection" in caplog.text

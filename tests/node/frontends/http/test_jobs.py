@@ -168,3 +168,9 @@ async def test_a_failure_has_its_cause_and_its_time(api, node):
     assert row["cause"] == "KeyError at a.py:1"
     [row] = (await api.get("/topics/t/tasks"))["tasks"]
     assert row["last_failure_ts"] == pytest.approx(node.now_ms, abs=1000)
+
+
+async def test_only_running_jobs_are_listed_by_their_duration(api):
+    await pulled(api)
+    refusal = await api.get(f"{G}/events", 400, order="longest", status="failed")
+    assert "order=longest needs" in refusal["detail"]

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from chronosdb.node.fired import leader_waits
 from chronosdb.node.frontends.http import call, requests
 from tests.node.frontends.http.support import STORY, G, pull, pulled, report, settle
 from tests.support.http_api import Api, publish
@@ -166,3 +167,11 @@ async def test_a_waiter_loses_its_answer_with_its_grant(autojump_clock):
         async with waiter(Api(far, token=token), 401):
             await admin.auth.revoke("app", "read:t")
             await finish(Api(far, token=ADMIN_TOKEN))
+
+
+async def test_a_wait_that_the_leader_refuses_still_ends_with_its_job(api, monkeypatch):
+    monkeypatch.setattr(leader_waits, "MAX_WAITERS", 0)
+    events = await pulled(api)
+    async with waiter(api) as ended:
+        await settle(api, "ack", events)
+    assert ended[0]["status"] == "succeeded"

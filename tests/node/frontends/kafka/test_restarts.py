@@ -1,11 +1,16 @@
 """A planned stop of a node answers its Kafka requests, and keeps its groups' members (I44)."""
 
+import json
+from itertools import count
+
 import pytest
 import trio
 
 from chronosdb.node.frontends.kafka.schema import ErrorCode
+from chronosdb.node.groups.kafka import transfers
 from chronosdb.testing.machine import DATA_DIR
-from tests.support.kafka import RawKafka, produce_fields, record, record_batch
+from chronosdb.wire.errors import Overloaded
+from tests.support.kafka import RawKafka, kafka_cluster, produce_fields, record, record_batch
 from tests.support.kafka_member import SESSION_S, assignment, coordinator, stable_pair
 
 pytestmark = pytest.mark.long
@@ -78,3 +83,92 @@ async def test_members_follow_their_coordinator_away_and_back(nodes):
         await reconnect(members, current)
         assert await members[0].commit(1) is ErrorCode.none
         assert await members[1].heartbeat() is ErrorCode.none
+
+
+async def test_members_join_again_if_their_group_has_an_unknown_form(node):
+    members = await stable_pair(node)
+    await node.stop()
+    path = f"{DATA_DIR}/kafka-groups"
+    saved = json.loads(node.disk.read_file(path))
+    saved["groups"] = dict.fromkeys(saved["groups"], "AAAA")
+    node.disk.write_file_atomic(path, json.dumps(saved).encode())
+    await node.start()
+    await reconnect(members, node)
+    assert await members[0].heartbeat() is ErrorCode.unknown_member_id
+
+
+async def test_a_node_with_a_full_disk_stops_and_its_members_join_again(node, caplog):
+    members = await stable_pair(node)
+    node.leave_free(0)
+    await node.stop()
+    assert "have to join their groups again" in caplog.text
+    node.disk.capacity = 1 << 40
+    await node.start()
+    await reconnect(members, node)
+    assert await members[0].heartbeat() is ErrorCode.unknown_member_id
+
+
+@pytest.mark.parametrize(
+    ("refusals", "answer"), [(2, ErrorCode.none), (100, ErrorCode.unknown_member_id)]
+)
+async def test_a_refused_transfer_of_a_group_is_tried_a_few_times(
+    autojump_clock, monkeypatch, refusals, answer
+):
+    keep = transfers.Transfers._keep
+    tries = count()
+
+    async def keep_later(*arguments):
+        if next(tries) < refusals:
+            raise Overloaded("try again")
+        return await keep(*arguments)
+
+    monkeypatch.setattr(transfers.Transfers, "_keep", keep_later)
+    async with kafka_cluster(autojump_clock) as nodes:
+        home = await coordinator(nodes)
+        members = await stable_pair(home)
+        await home.stop()
+        await trio.sleep(0.3)
+        await reconnect(members, await coordinator(nodes))
+        assert await members[1].heartbeat() is answer
+
+
+async def test_an_old_offer_of_a_group_is_forgotten(nodes, monkeypatch):
+    monkeypatch.setattr(transfers, "_OFFER_S", 0)
+    home = await coordinator(nodes)
+    members = await stable_pair(home)
+    await home.stop()
+    await trio.sleep(0.3)
+    await reconnect(members, await coordinator(nodes))
+    assert await members[1].heartbeat() is ErrorCode.unknown_member_id
+
+
+async def test_a_member_asks_again_while_its_group_may_be_on_its_way_back(nodes):
+    home = await coordinator(nodes)
+    members = await stable_pair(home)
+    await home.crash()
+    await trio.sleep(15)
+    await home.start()
+    await trio.sleep(0.3)
+    assert await coordinator(nodes) is home
+    await reconnect(members, home)
+    assert await members[0].heartbeat() is ErrorCode.not_coordinator
+    await trio.sleep(transfers.TRANSFER_S + 1)
+    assert await members[0].heartbeat() is ErrorCode.unknown_member_id
+
+
+async def test_a_produce_that_arrives_during_a_stop_is_not_stored(node, raw):
+    await raw.produce(record())
+    node.threads.delay_s = lambda: 0.2
+    fields = produce_fields(record_batch(record()))
+    sent = await raw.send("produce", 9, **fields)
+    await trio.sleep(0.01)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.stop)
+        await trio.sleep(0.05)
+        await raw.send("produce", 9, **fields)
+    await raw.receive(*sent)
+    with pytest.raises(EOFError):
+        await raw.receive_frame()
+    await node.start()
+    async with node.library() as db:
+        assert len([one async for one in db.replay("t")]) == 2
