@@ -11,6 +11,7 @@ from chronosdb.node.frontends.http.routes import replay
 from tests.node.fired.support import consume
 from tests.support.http_api import Api, ids
 from tests.support.in_process import topic_broker
+from tests.support.kafka import kafka_broker
 
 REPLAY = "/topics/t/replay"
 TASKS = "/topics/t/tasks"
@@ -123,6 +124,19 @@ async def test_a_search_finds_all_failures_of_a_block_with_more_rows_than_a_step
     await run(db, 10, failing({1, 3, 5, 7, 9}))
     await node.restart()
     assert ids(await Api(node).pages(REPLAY, by="fired", status="failed")) == list("13579")
+
+
+async def test_a_job_below_a_committed_offset_is_unknown_as_in_its_story(clock):
+    async with kafka_broker(clock) as (node, db, raw):
+        await publish(db, 0, 3)
+        for offset in 0, 2:
+            topics = [{"name": "t", "partitions": [{"committed_offset": offset}]}]
+            await raw.request("offset_commit", 8, group_id="g", topics=topics)
+        [task] = (await Api(node).get(TASKS))["tasks"]
+        found = await Api(node).pages(REPLAY, by="fired", status="unknown")
+        assert (await db.story("t", "0")).status == "unknown"
+    assert task["statuses"] == {"unknown": 2, "waiting": 1}
+    assert ids(found) == ["0", "1"]
 
 
 async def test_the_table_says_how_many_jobs_have_a_name_too_many(node, db, monkeypatch):

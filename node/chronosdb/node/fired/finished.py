@@ -154,7 +154,7 @@ def _most_urgent(
         )
     statuses = {name: reader.status(name, position, marks.get(name, ())) for name in leader.groups}
     for name in kafka_groups:  # A committed offset does not tell how a job has ended.
-        if statuses.get(name) == "succeeded":
+        if statuses.get(name) in {"succeeded", "skipped"}:
             statuses[name] = "unknown"
     group = min(statuses, key=lambda name: _URGENCY[statuses[name]])
     failures = [] if statuses[group] == "succeeded" else failures_among(marks.get(group, ()))
