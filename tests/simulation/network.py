@@ -202,7 +202,7 @@ class Wire(Pipe):
         if link.bottleneck is not None:
             delay_s += link.bottleneck.delay_s(len(piece))
         arrival_s = max(self._last_s, trio.current_time() + delay_s) + len(piece) / link.bytes_per_s
-        if self.silent or len(piece) > link.largest_bytes:
+        if self.silent or (len(piece) > link.largest_bytes and not self.has_small_packets):
             arrival_s = inf
         self._last_s = arrival_s
         self._transit.append((arrival_s, piece))

@@ -159,6 +159,10 @@ class Line(Stream):
         self._end = end
         self._here = connection.ends[end]
         self._there = connection.ends[1 - end]
+        self._has_small_packets = False
+
+    def limit_packets(self) -> None:
+        self._has_small_packets = True
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         try:
@@ -170,7 +174,7 @@ class Line(Stream):
 
     def _is_lost(self, size: int) -> bool:
         largest_bytes = self._hosts.largest_bytes.get((self._here, self._there), inf)
-        return self._connection.is_silent or size > largest_bytes
+        return self._connection.is_silent or (size > largest_bytes and not self._has_small_packets)
 
     async def _send(self, data: bytes | bytearray | memoryview) -> None:
         await self._hosts.passage(self._here, self._there)

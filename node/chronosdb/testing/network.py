@@ -27,6 +27,8 @@ class Pipe:
         self.ended = False
         #: The receiver will read no more.
         self.broken = False
+        #: The sender has called `limit_packets`.
+        self.has_small_packets = False
 
     def send_now(self, data: bytes | memoryview) -> int:
         """Buffer as much of `data` as fits, and return the number of bytes accepted."""
@@ -103,6 +105,9 @@ class MemoryStream(Stream):
 
     def has_input(self) -> bool:
         return self._incoming.has_input()
+
+    def limit_packets(self) -> None:
+        self._outgoing.has_small_packets = True
 
     async def wait_send_all_might_not_block(self) -> None:
         await trio.lowlevel.checkpoint()

@@ -139,3 +139,12 @@ async def test_a_large_call_behind_a_lost_probe_fails():
         await lose_the_probes(a, b)
         with trio.fail_after(11), pytest.raises(RpcFailed):
             await a.calls.request("b", "echo", bytes(9000))
+
+
+async def test_raft_and_small_calls_pass_a_path_that_drops_large_packets():
+    async with slow_pair() as (a, b):
+        a.network._hosts.lose_large_packets("a", ["b"], 1400)
+        assert a.send("b", bytes(9000))
+        with trio.fail_after(0.1):
+            assert await a.calls.request("b", "echo", bytes(4000)) == bytes(4000)
+        assert b.received == [("a", bytes(9000))]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -9,7 +11,7 @@ import trio
 import trio.testing
 
 from chronosdb.node.runtime.environment import TcpNetwork, bound_address
-from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream, TcpStream
 
 
 @asynccontextmanager
@@ -25,3 +27,9 @@ async def connection() -> AsyncIterator[tuple[Stream, trio.abc.HalfCloseableStre
             await listener.accept() as served,
         ):
             yield served, client
+
+
+def packets_sent(stream: TcpStream) -> int:
+    """Return `tcpi_data_segs_out` of Linux's `struct tcp_info`."""
+    info = stream.raw_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160)
+    return struct.unpack_from("=I", info, 156)[0]

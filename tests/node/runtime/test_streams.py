@@ -15,7 +15,7 @@ import trio.testing
 from chronosdb.node.runtime.environment import TcpNetwork
 from chronosdb.node.runtime.network.socket_passing import ConnectionReceiver, ConnectionSender
 from chronosdb.node.runtime.network.streams import TcpListener
-from tests.node.runtime.support import connection
+from tests.node.runtime.support import connection, packets_sent
 
 #: Larger than the socket buffers.
 _LARGE = b"0123456789abcdef" * 1024 * 1024
@@ -53,11 +53,22 @@ async def test_send_all_completes_a_partial_send_now() -> None:
         assert await _read(client, len(_LARGE)) == _LARGE
 
 
-async def test_limited_bursts_carry_the_same_bytes() -> None:
+@pytest.mark.parametrize("limit", ["limit_bursts", "limit_packets"])
+async def test_a_limited_stream_carries_the_same_bytes(limit: str) -> None:
+    data = _LARGE[:1_000_001]
     async with connection() as (served, client), trio.open_nursery() as nursery:
-        served.limit_bursts()
-        nursery.start_soon(served.send_all, _LARGE[:1_000_001])
-        assert await _read(client, 1_000_001) == _LARGE[:1_000_001]
+        getattr(served, limit)()
+        nursery.start_soon(served.send_all, data[served.send_now(data) :])
+        assert await _read(client, len(data)) == data
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems join writes")
+async def test_limited_packets_are_not_joined() -> None:
+    async with connection() as (served, client):
+        served.limit_packets()
+        await served.send_all(bytes(60_000))
+        await _read(client, 60_000)
+        assert packets_sent(served) >= 50
 
 
 async def test_data_sent_before_eof_is_received() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import sys
 from contextlib import asynccontextmanager, suppress
 from random import Random
 
@@ -14,6 +15,7 @@ from chronosdb.node.configuration.config import Config
 from chronosdb.node.runtime.environment import Environment, TcpNetwork
 from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.node.tls.node_tls import NodeTls
+from tests.node.runtime.support import packets_sent
 from tests.support.http_transport import server_of
 
 
@@ -168,3 +170,22 @@ async def test_an_http_request_has_its_own_connections_certificate(pki, nursery)
             assert (await read(stream, 12)).startswith(b"HTTP/1.1 204")
             assert len(acceptor.plaintext) == (context is None)
     assert seen == [("https", "ann"), ("https", None), ("http", None)]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems join writes")
+@pytest.mark.parametrize(("limit", "packets"), [("limit_bursts", 4), ("limit_packets", 50)])
+async def test_a_limit_on_a_dialled_stream_reaches_its_socket(pki, limit, packets) -> None:
+    async with listening(pki) as (listener, address), trio.open_nursery() as nursery:
+
+        async def receive() -> None:
+            async with await listener.accept() as server:
+                await read(server, 60_000)
+                await server.send_all(b"!")
+
+        nursery.start_soon(receive)
+        async with await node_tls(pki).network(workers=False).open_stream(*address) as client:
+            before = packets_sent(client._transport)
+            getattr(client, limit)()
+            await client.send_all(bytes(60_000))
+            await read(client, 1)
+            assert packets_sent(client._transport) - before >= packets

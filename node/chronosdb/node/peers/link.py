@@ -4,7 +4,8 @@ Each direction has its own connection, on which the dialler sends. Both nodes ma
 any time without coordination; the newest connection replaces older ones.
 
 Large calls take a second, *bulk* connection, so that Raft and heartbeats neither wait behind them nor
-share their retransmissions (guarantee I42). The two connections open and end together.
+share their retransmissions (guarantee I42). The two connections open and end together. The first
+then sends only small packets, so that a node can report a path that drops large ones.
 
 A link also keeps the facts from which the controller judges nodes and paths: whether the peer's
 port refuses connections, and whether large packets get through.
@@ -364,6 +365,8 @@ class Link:
                 if bulk is None:
                     self._note_probe(is_lost=False)
                 else:
+                    if isinstance(main.stream, Stream):
+                        main.stream.limit_packets()
                     self._bulk = bulk.outgoing
                     self._is_bulk_used = False
                     bulk.ping(_PROBE)

@@ -60,6 +60,16 @@ class TlsStream(Stream):
             self._transport.discard_unsent_on_close()
 
     @override
+    def limit_bursts(self) -> None:
+        if isinstance(self._transport, Stream):
+            self._transport.limit_bursts()
+
+    @override
+    def limit_packets(self) -> None:
+        if isinstance(self._transport, Stream):
+            self._transport.limit_packets()
+
+    @override
     def has_input(self) -> bool:
         transport = self._transport
         return self._session.has_input or (isinstance(transport, Stream) and transport.has_input())
@@ -260,10 +270,6 @@ class AcceptedStream(Stream):
     @override
     def remote_host(self) -> str:
         return self._transport.remote_host()
-
-    @override
-    def limit_bursts(self) -> None:
-        self._transport.limit_bursts()
 
     @override
     def host_answers(self) -> bool | None:

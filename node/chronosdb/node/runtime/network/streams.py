@@ -37,6 +37,8 @@ _UNSENT_BYTES = 16 * 1024
 #: Linux joins no later data to a write with this flag.
 _END_OF_BURST: int = socket.MSG_EOR if sys.platform == "linux" else 0
 _BURST_BYTES = 16 * 1024
+#: With its headers, a packet of this much data fits the smallest MTU that IPv6 allows.
+_PACKET_BYTES = 1200
 #: The errors of accept(2) that concern the listener, and not one connection.
 _LISTENER_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EBADF, errno.EINVAL}
@@ -135,6 +137,9 @@ class Stream(trio.abc.HalfCloseableStream):
         A traffic shaper drops a whole burst that is larger than its queue, and TCP then crawls.
         """
 
+    def limit_packets(self) -> None:
+        """Send only packets that pass a path with a wrong MTU, with a system call for each."""
+
 
 class RelayStream(Stream):
     """A connection to another node, which serves it as a client's."""
@@ -162,7 +167,8 @@ class TcpStream(Stream):
         self._poller: Poller | None = None
         #: Whether trio may be waiting for the socket. Telling it of a close is costly.
         self._is_known_to_trio = False
-        self._limits_bursts = False
+        #: The most that one system call sends, or 0 for no limit.
+        self._burst_bytes = 0
 
     @property
     def raw_socket(self) -> socket.socket:
@@ -173,9 +179,19 @@ class TcpStream(Stream):
     @override
     def send_now(self, data: bytes | memoryview) -> int:
         try:
-            return self._socket.send(data)
+            return self._send_bursts(data) if self._burst_bytes else self._socket.send(data)
         except OSError:
             return 0
+
+    def _send_bursts(self, data: bytes | memoryview) -> int:
+        """Send until the socket is full, and return the bytes sent. Raise if there are none."""
+        step = self._burst_bytes
+        sent = self._socket.send(data[:step], _END_OF_BURST)
+        if sent < len(data):
+            with suppress(OSError):  # The next call raises it.
+                while sent < len(data):
+                    sent += self._socket.send(data[sent : sent + step], _END_OF_BURST)
+        return sent
 
     def close_with(self, data: bytes, unread_bytes: int) -> None:
         """Close the connection, and try to send a few last bytes in the same packet."""
@@ -228,7 +244,11 @@ class TcpStream(Stream):
 
     @override
     def limit_bursts(self) -> None:
-        self._limits_bursts = True
+        self._burst_bytes = _BURST_BYTES
+
+    @override
+    def limit_packets(self) -> None:
+        self._burst_bytes = _PACKET_BYTES
 
     @override
     def host_answers(self) -> bool | None:
@@ -249,8 +269,8 @@ class TcpStream(Stream):
         try:
             while rest:
                 try:
-                    if self._limits_bursts:
-                        rest = rest[self._socket.send(rest[:_BURST_BYTES], _END_OF_BURST) :]
+                    if self._burst_bytes:
+                        rest = rest[self._send_bursts(rest) :]
                     else:
                         rest = rest[self._socket.send(rest) :]
                 except BlockingIOError:
