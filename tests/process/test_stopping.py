@@ -151,4 +151,5 @@ async def test_an_idle_http2_connection_is_told_of_a_stop(start_node: StartNode)
         async for data in stream:
             events += http2.receive_data(data)
     [ending] = [one for one in events if isinstance(one, ConnectionTerminated)]
-    assert (ending.error_code, ending.last_stream_id) == (0, 1)
+    assert ending.error_code == 0
+    assert ending.last_stream_id == 1

@@ -372,7 +372,8 @@ async def test_a_sweep_in_steps_keeps_the_progress_of_a_running_job(db, monkeypa
     monkeypatch.setattr(running, "_SWEEP_STEP", 1)
     await queue_up(db, "ab")
     async with consume(db) as events:
-        first, second = await anext(events), await anext(events)
+        first = await anext(events)
+        second = await anext(events)
         first.progress(1)
         second.progress(2)
         await trio.sleep(3)
