@@ -35,7 +35,7 @@ _MORE_FOLLOWS: int = getattr(socket, "MSG_MORE", 0)
 _ESTABLISHED = b"\x01"
 _UNSENT_BYTES = 16 * 1024
 #: Linux joins no later data to a write with this flag.
-_END_OF_BURST: int = socket.MSG_EOR if sys.platform == "linux" else 0
+_END_OF_BURST: int = getattr(socket, "MSG_EOR", 0) if sys.platform == "linux" else 0
 _BURST_BYTES = 16 * 1024
 #: With its headers, a packet of this much data fits the smallest MTU that IPv6 allows.
 _PACKET_BYTES = 1200
