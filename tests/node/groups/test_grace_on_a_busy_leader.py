@@ -38,7 +38,10 @@ async def test_a_group_that_opens_before_deliveries_run_has_its_grace_period(
         nursery.start_soon(work, two)
         await one.publish_many("t", [Event(payload=b"", message_id=f"e{n}") for n in range(30)])
         await trio.sleep(10)  # The grace period of each node's own start is over.
-        await nodes[topic.leaders[0]].kill()
+        victim = topic.leaders[0]
+        # After a crash that its peers can see, deliveries would wait for the old lease anyway.
+        nodes.hosts.isolate(victim, [node.name for node in nodes.running if node.name != victim])
+        await nodes[victim].kill()
         await trio.sleep(10)
         nursery.cancel_scope.cancel()
     assert sorted(started) == sorted(f"e{n}" for n in range(30))
