@@ -58,6 +58,8 @@ SLOWNESS: Final = {
     "all links slow": Limits(wait_s=10, elections=0),
     "all disks slow": Limits(elections=0),
 }
+#: A node that acknowledges with `acks="leader"` is replaced only when its heartbeats have stopped.
+_HASTY_WAIT_S: Final = 2.5
 LIMITS: Final = FAULTS | SLOWNESS
 
 
@@ -82,7 +84,7 @@ class PeerFaults:
             return
         cost = await self.measure(kind, self._victim)
         world.trace.say(kind, cost)
-        if cost.wait_s > LIMITS[kind].wait_s:
+        if cost.wait_s > max(LIMITS[kind].wait_s, _HASTY_WAIT_S if world.swarm.hasty else 0):
             world.violation(f"I16: a publish waited {cost.wait_s:.2f} s: {kind}")
         if cost.most_elections > LIMITS[kind].elections:
             world.violation(f"I42: a partition had {cost.most_elections} elections: {kind}")

@@ -10,7 +10,10 @@ from chronosdb.client.backup_source import BackupSource
 from chronosdb.node.backup.cut import take_cut
 from chronosdb.node.controller.crashes import OldLeases, look_crashed
 from chronosdb.node.controller.messages import Heartbeat
+from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.raft import NodeInfo, NodeState
+from chronosdb.wire import encode_batch
+from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded
 from tests.support.http_api import Api, publish
 from tests.support.in_cluster import cluster, unstarted_cluster
@@ -191,6 +194,31 @@ async def test_a_leader_that_finds_the_voters_refusing_stops_serving(nodes, is_c
     nodes.hosts.heal()
 
 
+@either_role
+@pytest.mark.parametrize("unnoticed", [True, False])
+async def test_a_brief_reset_loses_nothing_with_acks_leader(nodes, db, is_controller, unnoticed):
+    leader, others = await leader_of_t(nodes, is_controller)
+    await db.publish("t", b"before", acks="leader")
+    client = await leader.connect()
+    await trio.sleep(0.01)
+    shut_out(nodes, leader, others, unnoticed=unnoticed)
+    await trio.sleep(0.1)
+    with trio.fail_after(0.1):
+        await client.call(m.Publish, "t", 0, encode_batch([event("during")]), Acks.LEADER)
+    await heal_after(nodes, 0.4)
+    await trio.sleep(5)
+    assert await db.get("t", "during") is not None
+
+
+async def test_a_node_that_acks_alone_is_replaced_when_its_heartbeats_stop(nodes, db):
+    leader, _ = await leader_of_t(nodes)
+    await db.publish("t", b"before", acks="leader")
+    await trio.sleep(0.01)
+    await leader.kill()
+    with trio.fail_after(2):
+        assert (await db.publish("t", b"after")).offset == 1
+
+
 async def test_one_refused_peer_changes_no_leader(nodes):
     leader, (_, other) = await leader_of_t(nodes)
     before = leader.view.topics["t"].epochs
@@ -241,6 +269,11 @@ def heartbeat(**findings):
 def test_only_a_majority_of_the_voters_counts(witnesses, crashed):
     heartbeats = {name: heartbeat(refusing=["e"]) for name in witnesses}
     assert look_crashed(heartbeats, "abcde") == crashed
+
+
+def test_an_exit_counts_also_for_a_node_that_acks_alone():
+    heartbeats = {"a": heartbeat(exited=["b"]), "b": heartbeat(acks_alone=True)}
+    assert look_crashed(heartbeats, "abc") == {"b"}
 
 
 def node_a(state, incarnation=1):

@@ -81,6 +81,9 @@ class Lease:
     def watch(self, on_change: Any) -> None:
         self._watchers.append(on_change)
 
+    def acks_alone(self) -> None:
+        pass
+
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
         self.refusals.append((topic_id, partition, epoch))
 

@@ -4,6 +4,9 @@ A node *looks crashed* if a majority of the voters finds its connections closed 
 refusing, or if its supervisor has seen it exit. A firewall can make a living node look so. Epochs
 keep that node from committing, but it may deliver events until its lease ends. Its successors
 therefore only take publishes until then, and the node itself stays fenced.
+
+Epochs do not keep it from acknowledging with `acks=leader`, and a failover would lose those events.
+For a node that has done so, a refusing port is therefore not enough.
 """
 
 from __future__ import annotations
@@ -20,11 +23,12 @@ _MARGIN: Final = 1.25
 
 
 def look_crashed(heartbeats: Mapping[str, Heartbeat], voters: Collection[str]) -> set[str]:
-    """Return the nodes that look crashed, given the other nodes' current heartbeats."""
+    """Return the nodes that look crashed, given the nodes' current heartbeats."""
     witnesses = Counter(
         node for voter in voters if voter in heartbeats for node in heartbeats[voter].refusing
     )
     refusing = {node for node, count in witnesses.items() if 2 * count > len(voters)}
+    refusing -= {node for node, heartbeat in heartbeats.items() if heartbeat.acks_alone}
     return refusing.union(*(heartbeat.exited for heartbeat in heartbeats.values()))
 
 

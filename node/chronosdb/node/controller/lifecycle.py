@@ -99,6 +99,7 @@ class HeartbeatSender:
         self._since = 0
         self._resigns = False
         self._abstains = False
+        self._acks_alone = False
         #: None until this node leaves; then the receivers that have not answered its farewell.
         self._untold: set[str] | None = None
         self._told = trio.Event()
@@ -142,6 +143,12 @@ class HeartbeatSender:
         with trio.move_on_at(end_s):
             while self._controller.has_old_leases():
                 await self._metadata.changed.wait()
+
+    def acks_alone(self) -> None:
+        """Tell the voters, until this node restarts, that it acknowledges with `acks=leader`."""
+        if not self._acks_alone:
+            self._acks_alone = True
+            self._wake.set()
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
         """Note that this node declines to lead a partition in leader epoch `epoch`.
@@ -218,11 +225,11 @@ class HeartbeatSender:
             self._until_s = -inf
 
     def _is_shut_out(self) -> bool:
-        """Tell whether most voters look crashed. Behind a firewall, they see this node so too."""
+        """Tell whether most voters look crashed, and may be replacing this node for that reason."""
         view = self._metadata.view
         refusing = set(self._peers.refusing()).intersection(view.voters)
         is_majority = len(refusing) > max(1, len(view.voters) // 2)
-        return is_majority and view.feature_level >= FeatureLevel.V9
+        return is_majority and view.feature_level >= FeatureLevel.V9 and not self._acks_alone
 
     def _pace_s(self) -> float:
         # A grant is shorter than the lease by the age of the majority's last heartbeats, which is up
@@ -327,6 +334,7 @@ class HeartbeatSender:
             refusing=self._peers.refusing(),
             exited=self._peers.exited(),
             unreached=self._peers.unreached(now_s - max(PING_TIMEOUT_S, self._options.fence_s)),
+            acks_alone=self._acks_alone,
         )
 
     def _still_refused(self) -> list[tuple[int, int, int]]:

@@ -49,6 +49,8 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     refusing: _Names = []
     exited: _Names = []
     unreached: _Names = []
+    #: The sender has acknowledged a publish with `acks=leader` since its start.
+    acks_alone: bool = False
 
 
 class HeartbeatResponse(Struct, frozen=True, array_like=True):

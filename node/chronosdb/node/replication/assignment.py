@@ -56,6 +56,10 @@ class LeaseView(Protocol):
         """Wait until the leases of fenced nodes have ended, which is at `end_s` at the latest."""
         ...
 
+    def acks_alone(self) -> None:
+        """Report that this node acknowledges publishes that a failover could lose."""
+        ...
+
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
         """Report that this node cannot lead a partition in `epoch`, to trigger an election."""
         ...

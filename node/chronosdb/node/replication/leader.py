@@ -401,6 +401,10 @@ class Leadership(Replication, LeaderEpoch):
         self.count()
 
     @override
+    def acks_alone(self) -> None:
+        self._context.lease.acks_alone()
+
+    @override
     def trimmed(self) -> None:
         for node, follower in self._followers.items():
             self._senders[node].linger(follower)

@@ -34,6 +34,10 @@ class Replication(Protocol):
         """Report that the leader's log is durable up to its `synced_lsn`."""
         ...
 
+    def acks_alone(self) -> None:
+        """Report that a publish is being acknowledged before a quorum has it."""
+        ...
+
     def trimmed(self) -> None:
         """Tell the followers that the oldest segments were deleted."""
         ...

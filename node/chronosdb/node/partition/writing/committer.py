@@ -735,6 +735,7 @@ class Committer:
         if self._replication is not None:
             self._replication.synced()
             if Acks.LEADER in map(_acks_of, cycle.proposals):
+                self._replication.acks_alone()
                 self.early_ack_lsn = self._log.end_lsn
                 in_group = cycle.take()
                 cycle.proposals += [
