@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.node.api.access import Credentials
+from chronosdb.node.controller.controller import Controller
 from chronosdb.wire.errors import NotLeader
 from tests.node.health.support import problems
 from tests.support.in_cluster import cluster
@@ -58,16 +59,40 @@ async def test_a_leader_with_a_sick_disk_steps_aside_until_it_recovers(clock, di
         assert (await ready(sick))[0] == 200
 
 
-@pytest.mark.long
-async def test_a_handover_takes_few_rounds_if_all_disks_are_slow(clock, disks):
-    async with cluster(clock) as nodes:
+async def rounds_of_a_handover(clock, disks, *, before_s, during_s):
+    """Count the rounds in which 16 partitions move. `before_s` is None for an idle cluster."""
+    async with cluster(clock) as nodes, nodes.library() as db:
         await nodes.topic(partitions=48)
         controller = await nodes.raft_leader()
         leaving = next(node for node in nodes.running if node is not controller)
+        await trio.sleep(2)
+        if before_s is not None:
+            for node in nodes.running:
+                disks.slow(node, before_s, 20)
+            for _ in range(20):
+                await db.publish("t", b"")
+            await trio.sleep(0.4)
         for node in nodes.running:
-            disks.slow(node, 0.1, 20)
-        with trio.fail_after(2.5):
-            assert await leaving.mode.heartbeats.resign()
+            disks.slow(node, during_s, 20)
+        first = leaving.mode.metadata.applied_index
+        assert await leaving.mode.heartbeats.resign()
+        return leaving.mode.metadata.applied_index - first
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("before_s", "during_s", "rounds"), [(0.001, 0.001, 8), (0.1, 0.1, 1), (None, 0.1, 1)]
+)
+async def test_only_a_fast_and_busy_node_hands_over_in_small_rounds(
+    clock, disks, before_s, during_s, rounds
+):
+    assert await rounds_of_a_handover(clock, disks, before_s=before_s, during_s=during_s) == rounds
+
+
+@pytest.mark.long
+async def test_a_slow_round_is_followed_by_a_large_one(clock, disks, monkeypatch):
+    monkeypatch.setattr(Controller, "step_s", lambda *_: 0)  # As when the CPU is what is slow.
+    assert await rounds_of_a_handover(clock, disks, before_s=0.1, during_s=0.1) == 2
 
 
 @pytest.mark.long

@@ -245,6 +245,14 @@ class Controller:
         """Return the time since a node's last heartbeat."""
         return self._detector.heartbeat_age_s(node, trio.current_time())
 
+    def step_s(self, node: str) -> float:
+        """Return how long an fsync or a round trip takes a node; infinity if its disk is idle."""
+        last = self._detector.last(node)
+        if last is None or last.heartbeat.disk_ms is None:
+            return inf
+        reading = last.heartbeat.reading
+        return max(last.heartbeat.disk_ms, 2 * reading.error_ms if reading else 0) / 1000
+
     def node_health(self) -> dict[str, NodeHealth]:
         """Return the health of every node that has not been removed."""
         now_s = trio.current_time()

@@ -30,7 +30,9 @@ _URGENT_MAX: Final = 64
 #: cluster's partitions, so that a node of three needs eight rounds.
 _SERVING_SHARE: Final = 1 / 24
 _SERVING_MIN: Final = 2
-#: After a round that took longer, as on slow disks or links, the next takes all that it can.
+#: Small rounds shorten no pause, and only prolong a stop, if an fsync or a round trip takes this long,
+#: or if a round has taken that long.
+_SLOW_STEP_S: Final = 0.01
 _SLOW_ROUND_S: Final = 0.25
 #: Interval between attempts to change the voters or the Raft leader.
 _VOTES_S: Final = 2.0
@@ -50,6 +52,8 @@ class ActiveController(Protocol):
     def settled_s(self, node: str) -> float: ...
 
     def heartbeat_age_s(self, node: str) -> float: ...
+
+    def step_s(self, node: str) -> float: ...
 
 
 class Reassigner:
@@ -129,7 +133,9 @@ class Reassigner:
         urgent: Sequence[PartitionLeadership],
     ) -> int:
         """Return how many of the urgent transfers this round may take."""
-        if self._was_slow or any(must_step_down(one, eligibility) for one in urgent):
+        leaders = {one.leader for one in urgent}
+        is_slow = any(self._controller.step_s(node) >= _SLOW_STEP_S for node in leaders)
+        if is_slow or self._was_slow or any(must_step_down(one, eligibility) for one in urgent):
             return _URGENT_MAX
         partitions = sum(topic.partitions for topic in view.topics.values())
         return min(_URGENT_MAX, max(_SERVING_MIN, round(partitions * _SERVING_SHARE)))
