@@ -260,6 +260,35 @@ async def test_a_missing_topic_is_denied_without_a_raft_entry(nodes) -> None:
     assert leader.mode.metadata.applied_index == before
 
 
+async def follower_with_a_silent_leader(nodes: Cluster) -> RawClient:
+    """Connect to a node that has applied everything, and then cut it off from the others."""
+    follower = other_than(nodes, (await nodes.raft_leader()).name)
+    client = await follower.connect()
+    await trio.sleep(5)
+    for node in nodes.running:
+        if node is not follower:
+            nodes.hosts.largest_bytes[follower.name, node.name] = 0
+            nodes.hosts.largest_bytes[node.name, follower.name] = 0
+    return client
+
+
+@pytest.mark.long
+async def test_a_mistyped_topic_is_denied_without_a_round_trip(nodes) -> None:
+    client = await follower_with_a_silent_leader(nodes)
+    with trio.fail_after(0.01), pytest.raises(NotFound):
+        await client.call(m.DescribeTopic, "typo")
+    nodes.hosts.heal()
+
+
+@pytest.mark.long
+async def test_a_node_without_a_raft_leader_denies_a_topic_at_once(nodes) -> None:
+    client = await follower_with_a_silent_leader(nodes)
+    await trio.sleep(3)
+    with trio.fail_after(0.01), pytest.raises(NotFound):
+        await client.get("e", topic="gone")
+    nodes.hosts.heal()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("partitions", [1, 2, 3])  # This varies the new topic's leader.
 async def test_dead_letters_can_be_listed_while_their_topic_is_created(nodes, partitions) -> None:

@@ -155,13 +155,19 @@ class Broker:
             await self._metadata.read()
         return find()
 
-    def check_denial(self, error: NotFound, reply: Callable[[ChronosError], None]) -> None:
+    def check_denial(
+        self, error: NotFound, reply: Callable[[ChronosError], None], *, is_routed: bool
+    ) -> None:
         """Pass `error` to `reply`, or Overloaded if it denies a topic that the Raft leader has.
 
-        Most nodes learn of a new topic after that leader. Unlike `lookup`, this writes no Raft entry.
+        Most nodes learn of a new topic after that leader. It is asked only if there is a sign of that:
+        this node has unapplied entries, or the request `is_routed`, so that its client knows the topic.
+        Unlike `lookup`, this writes no Raft entry.
         """
         topic = error.details.get("topic", "")
-        leader = self._metadata.leader or self._fanout.me
+        metadata = self._metadata
+        leader = metadata.leader or self._fanout.me
+        may_lag = (is_routed or metadata.has_unapplied) and not metadata.is_lost()
 
         async def ask() -> None:
             try:
@@ -173,7 +179,7 @@ class Broker:
             else:
                 reply(Overloaded(f"this node does not know the new topic {topic!r} yet; try again"))
 
-        if topic and leader != self._fanout.me and self._nursery and not self._stopping:
+        if topic and may_lag and leader != self._fanout.me and self._nursery and not self._stopping:
             self._nursery.start_soon(ask)
         else:
             reply(error)

@@ -267,6 +267,11 @@ class Metadata:
         return self._applied.last_index
 
     @property
+    def has_unapplied(self) -> bool:
+        """Whether this node has Raft entries that its view does not show yet."""
+        return self._replica.last_index > self.applied_index
+
+    @property
     def term(self) -> int:
         """The latest Raft term known to this node."""
         return self._replica.term
@@ -291,7 +296,7 @@ class Metadata:
             discovery = PeerDiscovery(
                 self._cluster.calls, lambda: self._members, self._add_discovered
             )
-            nursery.start_soon(discovery.run, self._is_lost)
+            nursery.start_soon(discovery.run, self.is_lost)
             await self._drive(task_status)
 
     async def _wait_to_found(self, founding: Founding) -> None:
@@ -303,7 +308,7 @@ class Metadata:
             raise
         self._is_held = False
 
-    def _is_lost(self) -> bool:
+    def is_lost(self) -> bool:
         """Return whether this node lacks contact with a Raft leader, or has not caught up yet."""
         one = self._replica
         return one.leader is None or not (one.ready and one.has_leader_contact)
