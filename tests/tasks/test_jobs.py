@@ -485,3 +485,13 @@ def test_a_task_has_one_hook(jobs):
     task.on_failure(_takes_one)
     with pytest.raises(TypeError, match="already"):
         task.on_failure(_takes_one)
+
+
+@pytest.mark.parametrize(
+    ("name", "ending"),
+    [("delay", r"; use send\("), ("apply_async", r"; use using\("), ("other", "$")],
+)
+async def test_celerys_methods_are_missing_and_name_their_replacements(double, name, ending):
+    for sender in (double, double.using(after=1)):
+        with pytest.raises(AttributeError, match=f"object has no attribute '{name}'{ending}"):
+            getattr(sender, name)

@@ -55,5 +55,7 @@ async def main() -> None:
     await pay.send("a", cent=2)  # wrong
     await pay.using(after=1).send("a", "2")  # wrong
     pay.using(delay=1)  # wrong
+    pay.delay("a")  # wrong
+    pay.sned("a")  # wrong
     resize.using(after=1).send_sync("1")  # wrong
     _text: str = await (await pay.using(after=1).send("a")).result()  # wrong

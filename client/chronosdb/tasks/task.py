@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial, update_wrapper
-from typing import Any, Generic, ParamSpec, Unpack
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Unpack
 
 from typing_extensions import TypeVar
 
@@ -21,6 +21,12 @@ R = TypeVar("R")
 #: What a direct call returns: the result, or a coroutine of it.
 C = TypeVar("C", default=Any)
 H = TypeVar("H")
+
+#: What to use in place of Celery's methods.
+_CELERY_METHODS: Final = {
+    "delay": "send(...), or send_sync(...) in blocking code",
+    "apply_async": "using(after=...).send(...), or send_sync(...) in blocking code",
+}
 
 
 class Sender(Generic[P, R]):
@@ -40,6 +46,14 @@ class Sender(Generic[P, R]):
             **options,
             "meta": {**options.get("meta", {}), **declaration.meta},
         }
+
+    if not TYPE_CHECKING:  # A type checker would accept any attribute.
+
+        def __getattr__(self, name: str) -> object:
+            if name not in _CELERY_METHODS:
+                return object.__getattribute__(self, name)
+            problem = f"{type(self).__name__!r} object has no attribute {name!r}"
+            raise AttributeError(f"{problem}; use {_CELERY_METHODS[name]}")
 
     @property
     def topic(self) -> str:
