@@ -109,7 +109,8 @@ async def test_a_first_connection_that_fails_raises_at_once() -> None:
     async with running_node() as node:
         node.down = True
         started_s = anyio.current_time()
-        with pytest.raises(ConnectionLost, match="connecting to node:9000: connection refused"):
+        message = "^the connection failed while connecting to node:9000: connection refused"
+        with pytest.raises(ConnectionLost, match=f"{message}.*; start a node with chronos-node"):
             async with client_of(node):
                 raise AssertionError("not reached")
         assert anyio.current_time() == started_s

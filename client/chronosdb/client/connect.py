@@ -14,7 +14,7 @@ from chronosdb.client.client import Client
 from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.dialer import Dialer, is_busy
+from chronosdb.client.network.dialer import Dialer, is_busy, is_unanswered
 from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.client.network.retry import Retry
@@ -25,6 +25,7 @@ from chronosdb.client.runtime.extra_tries import ResponseTimes, shared_times
 from chronosdb.client.runtime.names import NODE_NAMES, unresolved
 from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp
 from chronosdb.client.runtime.wall_clock import WallClock
+from chronosdb.common.advice import START_ADVICE
 from chronosdb.common.arguments import check_text, check_timeout
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost, Timeout
@@ -120,9 +121,13 @@ async def _first_connection(dialer: Dialer, retry: Retry) -> Connection:
             try:
                 return await dialer.dial(scope.deadline - anyio.current_time(), is_only_try=True)
             except ChronosError as error:
-                if not is_busy(error):
+                if is_busy(error):
+                    refusal = error.message
+                elif is_unanswered(error):
+                    message = f"{error.message}; {START_ADVICE}"
+                    raise ConnectionLost(message, details=error.details) from error.__cause__
+                else:
                     raise
-                refusal = error.message
             await dialer.extra_tries().wait(anyio.Event(), anyio.current_time() - began_s)
     if refusal is not None:
         raise ConnectionLost(refusal)

@@ -13,6 +13,8 @@ Interface: TypeAlias = Literal["shell", "http", "kafka"]
 
 #: The next step after an error whose cause may lie anywhere in the cluster.
 SEE_STATUS: Final = "see `chronos cluster status`"
+#: The next step if no node answers a new client.
+START_ADVICE: Final = "start a node with chronos-node, or check the address"
 #: What it can mean if a node does not answer, and nothing shows why.
 STALL_ADVICE: Final = (
     "the node may be overloaded, the network may be slow, a disk may hang, or most replicas may be"

@@ -33,7 +33,9 @@ export async function connect(
     await logIn(api);
   } catch (error) {
     api.close();
-    throw error;
+    if (!isUnanswered(error)) throw error;
+    const remedy = "start a node with chronos-node, or check that the URL names its HTTP port";
+    throw error.with({ message: `${error.message}; ${remedy}` });
   }
   return new Client(api);
 }
@@ -72,6 +74,11 @@ async function logIn(api: Api): Promise<void> {
       "the node requires a login: give token, or tls.cert and tls.key",
     );
   }
+}
+
+function isUnanswered(error: unknown): error is ChronosError {
+  if (!(error instanceof ChronosError) || error.status !== undefined) return false;
+  return error.code === "connection_lost" || error.code === "timeout";
 }
 
 function isHangUp(error: unknown): boolean {

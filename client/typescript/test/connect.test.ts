@@ -65,7 +65,8 @@ describe("connect", { concurrency: true }, () => {
   it("tries each node once if all are down", async () => {
     const cable = await Cable.lay();
     cable.cut();
-    await fails(connect([cable.url, cable.url]), "connection_lost", /127\.0\.0\.1/);
+    const message = /^http:\/\/127\.0\.0\.1.*; start a node with chronos-node/;
+    await fails(connect([cable.url, cable.url]), "connection_lost", message);
     assert.equal(cable.requests("whoami"), 2);
   });
 

@@ -15,6 +15,7 @@ from chronosdb.client.cli import consume
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.common.advice import START_ADVICE
 from chronosdb.wire.errors import ConnectionLost, Overloaded
 
 #: Equals any time of this test run.
@@ -334,8 +335,10 @@ def refusing(error):
     return connect
 
 
-def test_an_unreachable_node_exits_with_code_4(capsys: pytest.CaptureFixture[str]) -> None:
-    connect = refusing(ConnectionLost("cannot connect to 127.0.0.1:9000: connection refused"))
+@pytest.mark.parametrize("ending", ["", f"; {START_ADVICE}"])
+def test_an_unreachable_node_exits_with_code_4(capsys: pytest.CaptureFixture[str], ending) -> None:
+    message = f"cannot connect to 127.0.0.1:9000: connection refused{ending}"
+    connect = refusing(ConnectionLost(message))
     assert run(["topic", "list"], connect=connect) is Exit.UNREACHABLE
     assert capsys.readouterr().err == (
         "error: cannot connect to 127.0.0.1:9000: connection refused; start a node with"

@@ -9,7 +9,7 @@ import click
 
 from chronosdb.client.network.routes import UNREACHABLE
 from chronosdb.client.runtime.errors import leaf_exceptions
-from chronosdb.common.advice import reworded
+from chronosdb.common.advice import START_ADVICE, reworded
 from chronosdb.wire.errors import ChronosError
 
 
@@ -79,6 +79,7 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
             return Exit(error.exit_code), error.format_message()
         case ChronosError(code=code, message=message):
             exit_code, advice = _ADVICE.get(code, (Exit.ERROR, ""))
+            message = message.removesuffix(f"; {START_ADVICE}")
             has_remedy = UNREACHABLE in error.details
             return exit_code, f"{message}; {advice}" if advice and not has_remedy else message
         case OSError():

@@ -44,6 +44,7 @@ _LOOKUP_TURN_S: Final = 1.0
 _EXPOSED_KEEP_S: Final = 60.0
 #: The smallest acceptable frame limit: every request without payloads must fit.
 MIN_FRAME_BYTES: Final = 128 * 1024
+_CLOSING: Final = "the node is closing the connection"
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +213,11 @@ def is_busy(error: ChronosError) -> bool:
     return type(error) is ConnectionLost and error.message.endswith(OVERLOADED)
 
 
+def is_unanswered(error: ChronosError) -> bool:
+    """Tell whether a connection has failed without a word from a node."""
+    return type(error) is ConnectionLost and not error.message.startswith(_CLOSING)
+
+
 def _most_informative(errors: list[ChronosError]) -> ChronosError:
     """Prefer a rejection by a node to a failure to connect."""
     return min(errors, key=lambda one: type(one) is ConnectionLost)
@@ -234,7 +240,7 @@ def _accepted(message: object) -> m.Welcome:
         case m.Failed():
             raise to_error(message)
         case m.Closing():
-            raise ConnectionLost(f"the node is closing the connection: {message.reason}")
+            raise ConnectionLost(f"{_CLOSING}: {message.reason}")
         case m.Welcome() if message.version != PROTOCOL_VERSION:
             raise ProtocolError(
                 f"the node speaks protocol {message.version}, but this client speaks"
