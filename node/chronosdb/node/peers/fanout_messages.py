@@ -378,7 +378,7 @@ class OfferKafkaGroup(Message, frozen=True, array_like=True, tag=278):
     """Pass a group to its next coordinator. Response: `Done`; an older node fails the request."""
 
     group: Name
-    #: See `Membership.encode`.
+    #: See `Membership.hand_over`.
     membership: bytes
 
 

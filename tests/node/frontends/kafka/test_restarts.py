@@ -63,6 +63,85 @@ async def test_a_session_goes_on_while_the_node_is_down(node):
     assert await leader.heartbeats(2) is ErrorCode.rebalance_in_progress
 
 
+async def beating_pair(node, interval_s=1):
+    """Return a stable pair whose coordinator knows how often they send heartbeats."""
+    members = await stable_pair(node)
+    for pause_s in (interval_s, 0):
+        for member in members:
+            await member.heartbeat()
+        await trio.sleep(pause_s)
+    return members
+
+
+async def test_a_member_that_has_hung_up_is_not_passed_on(node):
+    leader, gone = await stable_pair(node)
+    await gone.raw.stream.aclose()
+    assert await leader.heartbeats(1) is ErrorCode.none
+    await node.restart()
+    await reconnect([leader], node)
+    assert await leader.commit(1) is ErrorCode.none
+    assert await leader.heartbeat() is ErrorCode.rebalance_in_progress
+    assert len((await leader.join()).members) == 1
+
+
+async def test_a_member_that_has_changed_its_connection_is_passed_on(node):
+    members = await stable_pair(node)
+    former = members[1].raw
+    await reconnect(members[1:], node)
+    await members[1].heartbeat()
+    await former.stream.aclose()
+    await trio.sleep(0.1)
+    await node.restart()
+    await reconnect(members, node)
+    assert await members[1].heartbeat() is ErrorCode.none
+
+
+async def test_a_member_that_closes_in_turn_during_a_stop_is_passed_on(node):
+    members = await stable_pair(node)
+    node.threads.delay_s = lambda: 0.2
+    await members[1].raw.send("produce", 9, **produce_fields(record_batch(record())))
+    await trio.sleep(0.01)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.stop)
+        await trio.sleep(0.05)
+        await members[1].raw.stream.aclose()
+    await node.start()
+    await reconnect(members, node)
+    assert await members[1].heartbeat() is ErrorCode.none
+
+
+async def test_a_member_that_dies_during_a_restart_is_missed_after_three_heartbeats(node):
+    leader, _gone = await beating_pair(node)
+    await node.restart()
+    await reconnect([leader], node)
+    assert await leader.heartbeats(2) is ErrorCode.none
+    assert await leader.heartbeats(2) is ErrorCode.rebalance_in_progress
+
+
+@pytest.mark.parametrize(
+    ("interval_s", "down_s", "late_s"),
+    [(3, 0, 8), (0, 0, 8), (1, 3, 6)],
+    ids=["rare heartbeats", "unknown interval", "backoff"],
+)
+async def test_a_living_member_has_time_to_return(node, interval_s, down_s, late_s):
+    leader, late = await (beating_pair(node, interval_s) if interval_s else stable_pair(node))
+    await node.stop()
+    await trio.sleep(down_s)
+    await node.start()
+    await reconnect([leader], node)
+    assert await leader.heartbeats(late_s) is ErrorCode.none
+    await reconnect([late], node)
+    assert await late.commit(1) is ErrorCode.none
+
+
+async def test_members_keep_their_sessions_while_no_other_could_take_over(node):
+    members = await beating_pair(node)
+    await node.restart()
+    await trio.sleep(SESSION_S - 2)
+    await reconnect(members, node)
+    assert await members[0].commit(1) is ErrorCode.none
+
+
 async def test_members_join_again_if_their_file_is_damaged(node):
     members = await stable_pair(node)
     await node.stop()

@@ -23,6 +23,7 @@ from chronosdb.node.groups.kafka.values import (
     MODE,
     Assignment,
     Caller,
+    Client,
     Description,
     GroupError,
     Join,
@@ -89,7 +90,10 @@ class Coordinator:
             while self._groups:
                 await trio.sleep(_TICK_S)
                 now_s = trio.current_time()
+                is_serving = self._has_lease()
                 for name, group in list(self._groups.items()):
+                    if not is_serving:
+                        group.reachable_s = now_s
                     if group.is_unused:
                         self._groups.pop(name).close()
                     else:
@@ -142,13 +146,8 @@ class Coordinator:
 
     def _remove(self, names: Iterable[str]) -> dict[str, bytes]:
         """Discard groups, and return those that have members in encoded form."""
-        encoded = {}
-        for name in names:
-            group = self._groups.pop(name)
-            group.close()
-            if group.state is not State.EMPTY:
-                encoded[name] = group.encode(trio.current_time())
-        return encoded
+        now_s = trio.current_time()
+        return {name: data for name in names if (data := self._groups.pop(name).hand_over(now_s))}
 
     def _take_offer(self, name: str) -> None:
         if (offer := self._transfers.take(name)) is not None and name not in self._groups:
@@ -181,16 +180,19 @@ class Coordinator:
         return await _response(group, partial(group.join, request, new_id))
 
     async def sync(
-        self, name: str, caller: Caller, assignments: Mapping[str, Assignment]
+        self, name: str, caller: Caller, assignments: Mapping[str, Assignment], client: Client
     ) -> Assignment:
         """Wait for the caller's assignment. Only the leader's `assignments` are used."""
         group = self._group(name, caller)
+        group.attach(caller, client)
         self._reserve(sum(len(assignment.data) for assignment in assignments.values()))
         return await _response(group, partial(group.sync, caller, assignments))
 
-    def heartbeat(self, name: str, caller: Caller) -> None:
+    def heartbeat(self, name: str, caller: Caller, client: Client) -> None:
         """Extend a member's session."""
-        self._group(name, caller).heartbeat(caller, trio.current_time())
+        group = self._group(name, caller)
+        group.attach(caller, client)
+        group.heartbeat(caller, trio.current_time())
 
     def leave(self, name: str, caller: Caller) -> None:
         """Remove a member from a group."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from chronosdb.node.groups.kafka.values import (
     Assignment,
     Caller,
+    Client,
     GroupError,
     Join,
     Joined,
@@ -32,6 +33,10 @@ from chronosdb.node.groups.kafka.values import (
 MEMBERS_MAX: Final = 4096
 SESSION_TIMEOUT_MIN_S: Final = 1.0
 SESSION_TIMEOUT_MAX_S: Final = 1800.0
+#: An inherited member may miss this many heartbeats, as Kafka advises for a session.
+_MISSED_HEARTBEATS: Final = 3
+#: Clients double their pause between attempts to connect, librdkafka up to this long.
+_BACKOFF_MAX_S: Final = 10.0
 
 OnJoined: TypeAlias = Callable[[Joined | GroupError], None]
 OnAssigned: TypeAlias = Callable[[Assignment | GroupError], None]
@@ -48,10 +53,35 @@ class _Member:
     #: The requests that await a response. The session does not expire while there is one.
     joining: OnJoined | None = None
     syncing: OnAssigned | None = None
+    client: Client | None = None
+    #: The time of its last heartbeat, unless it has joined or changed its coordinator since.
+    heartbeat_s: float | None = None
+    #: The longest time between two of its heartbeats, or 0 if that is unknown.
+    interval_s: float = 0.0
+    #: The time that an inherited member gets to reach this node. None once it has.
+    grace_s: float | None = None
 
     @property
     def instance_id(self) -> str | None:
         return self.request.caller.instance_id
+
+    @property
+    def has_hung_up(self) -> bool:
+        return self.client is not None and self.client.has_hung_up
+
+    def hear(self, now_s: float) -> None:
+        self.heard_s = now_s
+        self.grace_s = None
+        if self.has_hung_up:
+            self.client = None  # It has another connection.
+
+    def save(self, now_s: float) -> _SavedMember:
+        silent_s = now_s - self.heard_s
+        is_away = self.grace_s is not None
+        interval_s = self.interval_s
+        if interval_s and self.heartbeat_s is not None:  # Some clients send none during a job.
+            interval_s = max(interval_s, now_s - self.heartbeat_s)
+        return _SavedMember(self.id, self.request, self.assignment, silent_s, interval_s, is_away)
 
     def is_expired(self, now_s: float) -> bool:
         is_silent = now_s - self.heard_s >= self.request.session_timeout_s
@@ -69,6 +99,20 @@ class _SavedMember(msgspec.Struct, frozen=True, array_like=True):
     request: Join
     assignment: Assignment
     silent_s: float
+    interval_s: float
+    #: Whether it has not reached the previous coordinator either.
+    is_away: bool
+
+    def restore(self, age_s: float, now_s: float, least_s: float) -> _Member:
+        session_s = self.request.session_timeout_s
+        silent_s = self.silent_s + age_s
+        heard_s = now_s - min(silent_s, session_s - least_s)
+        member = _Member(self.id, self.request, heard_s, self.assignment, is_new=False)
+        member.interval_s = self.interval_s
+        backoff_s = min(2 * (silent_s if self.is_away else age_s), _BACKOFF_MAX_S)
+        heartbeats_s = _MISSED_HEARTBEATS * self.interval_s or session_s
+        member.grace_s = max(heartbeats_s, backoff_s + self.interval_s, least_s)
+        return member
 
 
 class _Saved(msgspec.Struct, frozen=True, array_like=True):
@@ -77,7 +121,7 @@ class _Saved(msgspec.Struct, frozen=True, array_like=True):
     protocol_type: str
     protocol: str
     leader: str
-    members: list[_SavedMember]
+    members: Annotated[list[_SavedMember], msgspec.Meta(min_length=1)]
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(_Saved)
@@ -101,14 +145,20 @@ class Membership:
         self._issued: dict[str, float] = {}
         #: The end of the current round of a rebalance.
         self._deadline_s = 0.0
+        #: Since when inherited members have been able to reach this node.
+        self.reachable_s = 0.0
 
-    def encode(self, now_s: float) -> bytes:
-        """Return what another coordinator needs to go on. Members repeat their open requests."""
-        members = [
-            _SavedMember(one.id, one.request, one.assignment, now_s - one.heard_s)
-            for one in self._members.values()
-            if not one.is_new
-        ]
+    def hand_over(self, now_s: float) -> bytes | None:
+        """Close the group, and return what another coordinator needs to go on, if anything.
+
+        Members repeat their open requests. Those that have hung up are left out.
+        """
+        self.close()
+        if gone := [one for one in self._members.values() if one.has_hung_up]:
+            self._remove(gone, now_s)
+        members = [one.save(now_s) for one in self._members.values() if not one.is_new]
+        if not members:
+            return None
         saved = _Saved(
             self.state, self.generation, self.protocol_type, self.protocol, self._leader, members
         )
@@ -116,25 +166,24 @@ class Membership:
 
     @classmethod
     def decode(cls, data: bytes, age_s: float, now_s: float, least_s: float) -> Membership:
-        """Continue a group that was encoded `age_s` ago. Raises msgspec.DecodeError.
+        """Continue a group that was handed over `age_s` ago. Raises msgspec.DecodeError.
 
         Its sessions have gone on meanwhile, but each member gets `least_s` to find this node.
         """
         saved = _DECODER.decode(data)
         group = cls()
         for one in saved.members:
-            silent_s = min(one.silent_s + age_s, one.request.session_timeout_s - least_s)
-            member = _Member(one.id, one.request, now_s - silent_s, one.assignment, is_new=False)
+            member = one.restore(age_s, now_s, least_s)
             group._members[member.id] = member
             if member.instance_id:
                 group._static[member.instance_id] = member
             group.topics += Counter(one.request.topics)
-        if saved.members:
-            group.generation = saved.generation
-            group.protocol_type = saved.protocol_type
-            group.protocol = saved.protocol
-            group._leader = saved.leader
-            group._begin_round(saved.state, now_s)
+        group.generation = saved.generation
+        group.protocol_type = saved.protocol_type
+        group.protocol = saved.protocol
+        group.reachable_s = now_s
+        group._leader = saved.leader
+        group._begin_round(saved.state, now_s)
         return group
 
     @property
@@ -186,7 +235,8 @@ class Membership:
         self.topics += Counter(request.topics)
         self.topics -= Counter(member.request.topics)
         member.request = request
-        member.heard_s = now_s
+        member.hear(now_s)
+        member.heartbeat_s = None
         if current is not None:
             respond(current)
             return
@@ -202,8 +252,8 @@ class Membership:
         respond: OnAssigned,
     ) -> None:
         """Respond with the caller's assignment, once the leader has sent all `assignments`."""
-        self.heartbeat(caller, now_s)
-        member = self._find(caller)
+        member = self._renew(caller, now_s)
+        self._check_not_preparing()
         if self.state is State.STABLE:
             respond(member.assignment)
             return
@@ -220,9 +270,15 @@ class Membership:
 
     def heartbeat(self, caller: Caller, now_s: float) -> None:
         """Extend a member's session. Raises GroupError if the member has to join again."""
-        self._renew(caller, now_s)
-        if self.state is State.PREPARING:
-            raise GroupError(Reason.REBALANCE_IN_PROGRESS)
+        member = self._renew(caller, now_s)
+        if member.heartbeat_s is not None:
+            member.interval_s = max(member.interval_s, now_s - member.heartbeat_s)
+        member.heartbeat_s = now_s
+        self._check_not_preparing()
+
+    def attach(self, caller: Caller, client: Client) -> None:
+        """Note which connection a member uses."""
+        self._find(caller).client = client
 
     def check_commit(self, caller: Caller, now_s: float, *, transactional: bool = False) -> None:
         """Raise GroupError unless the caller may commit offsets.
@@ -257,7 +313,7 @@ class Membership:
                 return
 
     def expire(self, now_s: float) -> None:
-        """Remove members whose session has expired or that have delayed a rebalance too long."""
+        """Remove members whose session has expired, that delay a rebalance, or that stay away."""
         self._issued = {id_: until_s for id_, until_s in self._issued.items() if until_s > now_s}
         is_overdue = self.state is not State.STABLE and now_s >= self._deadline_s
         gone = [
@@ -265,7 +321,7 @@ class Membership:
             for member in self._members.values()
             if member.is_expired(now_s) or (is_overdue and self._delays_rebalance(member))
         ]
-        if gone:
+        if gone := gone or self._missing(now_s):
             self._remove(gone, now_s)
         elif self.state is State.PREPARING:
             self._start_generation_if_ready(now_s)
@@ -286,11 +342,24 @@ class Membership:
             raise GroupError(Reason.FENCED_INSTANCE_ID)
         return member
 
-    def _renew(self, caller: Caller, now_s: float) -> None:
+    def _missing(self, now_s: float) -> list[_Member]:
+        """Return the inherited members that are overdue, if another could take their partitions."""
+        members = self._members.values()
+        if all(one.grace_s is not None for one in members):
+            return []
+        waited_s = now_s - self.reachable_s
+        return [one for one in members if one.grace_s is not None and waited_s >= one.grace_s]
+
+    def _check_not_preparing(self) -> None:
+        if self.state is State.PREPARING:
+            raise GroupError(Reason.REBALANCE_IN_PROGRESS)
+
+    def _renew(self, caller: Caller, now_s: float) -> _Member:
         member = self._find(caller)
         if caller.generation != self.generation:
             raise GroupError(Reason.ILLEGAL_GENERATION)
-        member.heard_s = now_s
+        member.hear(now_s)
+        return member
 
     def _check_protocols(self, request: Join, member: _Member | None) -> None:
         """Keep the invariant that some assignment strategy is supported by all members."""

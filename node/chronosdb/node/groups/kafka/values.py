@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum, auto
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, Protocol, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -51,6 +51,14 @@ class GroupError(ChronosError):
         super().__init__(f"the group coordinator refused the request: {reason}")
         self.reason = reason
         self.member_id = member_id
+
+
+class Client(Protocol):
+    """The connection on which a member's request has arrived."""
+
+    @property
+    def has_hung_up(self) -> bool:
+        """Whether the client, and not the node, has closed it."""
 
 
 class Caller(Struct, frozen=True):
