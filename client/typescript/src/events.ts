@@ -41,7 +41,7 @@ export type Delivery<T = unknown> = Decoded<
   T
 >;
 /** Where an event is stored. For a duplicate, `offset` and `state` are the original's. */
-export type Published = WithId<Schemas["Published"]>;
+export type Published = Omit<WithId<Schemas["Published"]>, "age_ms">;
 
 const FIELDS = ["id", ...CONTENT_FIELDS, "at", "after", "expires_at", "expires_after"] as const;
 

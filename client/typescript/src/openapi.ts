@@ -721,6 +721,11 @@ export interface components {
             state: ("pending" | "fired" | "cancelled") | null;
             /** @description The due time in epoch ms, which is the time of the request if none was given. Null for a duplicate, which keeps the original's. */
             schedule_ts: number | null;
+            /**
+             * Format: int64
+             * @description How long a duplicate's original has been stored, in ms. Absent with `replace` or `if_pending`, and if the partition's leader runs 0.11.0 or earlier.
+             */
+            age_ms?: number;
         };
         /**
          * NewEvents

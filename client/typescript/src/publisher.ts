@@ -32,6 +32,10 @@ interface Entry {
   queuedAt: number;
   /** Resolves when the earlier cancels and reschedules of its id have ended. */
   follows: Promise<unknown> | undefined;
+  /** Whether the client has made up its id, so that only this call can have stored it. */
+  hasNewId: boolean;
+  /** Whether a try has called it a duplicate in spite of that. */
+  hasMetItself?: boolean;
   /** The answer of the try that has stored it. Any other try calls it a duplicate. */
   stored?: Schemas["Published"];
   resolve(result: Published): void;
@@ -167,7 +171,9 @@ export class Publisher {
     this.#events += 1;
     this.#chars += json.length;
     return new Promise<Published>((resolve, reject) => {
-      lane.waiting.push({ json, options, queuedAt: performance.now(), follows, resolve, reject });
+      const queuedAt = performance.now();
+      const hasNewId = id === undefined;
+      lane.waiting.push({ json, options, queuedAt, follows, hasNewId, resolve, reject });
     }).finally(() => {
       this.#events -= 1;
       this.#chars -= json.length;
@@ -301,11 +307,11 @@ export class Publisher {
     };
     return this.#tries.race(postAndNote, {
       transitMs: request.body.length / SLOW_LINK_CHARS_PER_MS,
-      doubts: (answer) => mayBeOwnDuplicate(entries, answer),
+      doubts: (answer) => mayBeOwnDuplicate(entries, answer, sentAt),
       // The next attempt would find what an open try has stored.
       doubtsError: (error) =>
         isRetryable(error) ||
-        (error instanceof ChronosError && mayBeOwnDuplicate(entries, error.details)),
+        (error instanceof ChronosError && mayBeOwnDuplicate(entries, error.details, sentAt)),
       onOvertaken: () => this.#api.redial(sentAt, "shared"),
     });
   }
@@ -380,24 +386,33 @@ function noteStored(entries: Entry[], { results = [], stored }: Results): void {
   for (const [n, result] of results.entries()) {
     const entry = entries[stored?.[n] ?? n];
     if (entry && !result.duplicate) entry.stored = result;
+    else if (entry?.hasNewId) entry.hasMetItself = true;
   }
 }
 
 /**
- * Tell whether another try may have stored an event that these results call a duplicate. It has not
- * if the event's partition has taken a new one in the same write.
+ * Tell whether only another try can say who has stored an event that these results call a duplicate.
+ * No try has if the event is older than the first, or if its partition has taken a new one in the
+ * same write.
  */
-function mayBeOwnDuplicate(entries: Entry[], { results = [], stored }: Results): boolean {
+function mayBeOwnDuplicate(
+  entries: Entry[],
+  { results = [], stored }: Results,
+  sentAt: number,
+): boolean {
   const acks = entries[0]?.options.acks;
   const isOneWrite = entries.every((entry) => entry.options.acks === acks && !isIndependent(entry));
   const written = new Set(entries.map((entry) => isOneWrite && entry.stored?.partition));
-  return results.some(
-    ({ partition }, n) => !entries[stored?.[n] ?? n]?.stored && !written.has(partition),
-  );
+  const elapsedMs = Math.ceil(performance.now() - sentAt);
+  return results.some(({ partition, age_ms = 0 }, n) => {
+    const entry = entries[stored?.[n] ?? n];
+    return !entry?.stored && !entry?.hasNewId && age_ms <= elapsedMs && !written.has(partition);
+  });
 }
 
-function resolveWith(entry: Entry | undefined, result: Schemas["Published"]): void {
-  entry?.resolve(withId(entry.stored ?? result));
+function resolveWith(entry: Entry | undefined, { age_ms, ...result }: Schemas["Published"]): void {
+  const found = entry?.hasMetItself ? { ...result, duplicate: false, state: null } : result;
+  entry?.resolve(withId(entry.stored ?? found));
 }
 
 /** Settle the entries that a failed request lists as stored or refused, and return the others. */

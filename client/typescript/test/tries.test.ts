@@ -142,6 +142,45 @@ describe("extra tries", { concurrency: true }, () => {
     assert(performance.now() - beganAt < 11_000);
   });
 
+  it("get a duplicate past a frozen connection if it is older than the call", async (t) => {
+    const { cable, topic, db } = await cabled(t);
+    await (await client(t)).publishMany(topic, numbered(1));
+    await sleep(3000);
+    cable.forget();
+    const beganAt = performance.now();
+    const [result] = await db.publishMany(topic, numbered(1));
+    assert.equal(result?.duplicate, true);
+    assert(!("age_ms" in result));
+    assert(performance.now() - beganAt < 11_000);
+  });
+
+  for (const [name, id, age_ms, offset] of [
+    ["do not wait for the first try if the original is older", "a", 60_000, 2],
+    ["do not wait for the first try if the client has made up the id", undefined, 0, 2],
+    ["wait for the first try if the original is as young as the call", "a", 400, 1],
+    ["wait for the first try if the node does not tell the original's age", "a", undefined, 1],
+  ] as const) {
+    it(name, async (t) => {
+      const { topic } = await setUp(t);
+      const { open, opened } = gate();
+      let tries = 0;
+      // The offset tells whose answer the call has returned.
+      const url = await intercept({}, async (path) => {
+        if (!path.includes("/batch")) return undefined;
+        const isFirst = ++tries === 1;
+        if (isFirst) await opened;
+        else if (offset === 1) setTimeout(open, 300);
+        const found = isFirst
+          ? { offset: 1, duplicate: false }
+          : { offset: 2, duplicate: true, age_ms };
+        return [200, JSON.stringify({ results: [{ message_id: "a", partition: 0, ...found }] })];
+      });
+      const result = await (await client(t, url)).publish(topic, { id, json: 1 });
+      assert.equal(result.offset, offset);
+      assert.equal(result.duplicate, age_ms === 60_000);
+    });
+  }
+
   it("get an ack past a frozen connection", async (t) => {
     const { cable, topic, db } = await cabled(t);
     const direct = await client(t);

@@ -367,7 +367,7 @@ async def test_an_incomplete_replica_becomes_a_witness_after_an_unclean_election
         w.change(FIRST, epoch=4, leader="")
         await w["a"].start()
         assert await w.elect() == "a"
-        assert await publish(await w.leader(), "one") == Placement(0, [0], [True], ANY)
+        assert await publish(await w.leader(), "one") == Placement(0, [0], [True], ANY, ANY)
 
 
 async def test_a_new_empty_replica_is_a_witness(three) -> None:

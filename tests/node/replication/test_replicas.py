@@ -42,7 +42,7 @@ async def test_the_next_leader_has_all_acknowledged_events_and_ids(three) -> Non
     leader = await three.leader()
     again = await publish(leader, "id-3")
     assert isinstance(again, Placement)
-    assert again == Placement(3, [3], [True], ANY)
+    assert again == Placement(3, [3], [True], ANY, ANY)
     assert await publish(leader, "new") == Placement(20)
     assert trio.current_time() - began < 0.5
     await three["a"].start()
@@ -130,10 +130,10 @@ async def test_a_duplicate_publish_waits_for_its_acks_too(three) -> None:
     leader.publish(batch("one"), outcomes.append, Acks.ALL)
     await trio.sleep(1)
     assert outcomes == []
-    assert await publish(leader, "one") == Placement(0, [0], [True], ANY)
+    assert await publish(leader, "one") == Placement(0, [0], [True], ANY, ANY)
     three.hosts.heal()
     await three.settled()
-    assert outcomes == [Placement(0), Placement(0, [0], [True], ANY)]
+    assert outcomes == [Placement(0), Placement(0, [0], [True], ANY, ANY)]
 
 
 async def test_a_publisher_can_override_the_topics_default_acks(autojump_clock: MockClock) -> None:
@@ -333,7 +333,7 @@ async def test_acknowledged_events_survive_a_power_cut_of_all_nodes(three) -> No
         await host.start()
     assert await three.elect()
     leader = await three.leader()
-    assert await publish(leader, "id-4") == Placement(4, [4], [True], ANY)
+    assert await publish(leader, "id-4") == Placement(4, [4], [True], ANY, ANY)
     assert await publish(leader, "next") == Placement(5)
     await three.settled()
 
@@ -373,7 +373,7 @@ async def test_a_follower_syncs_before_it_acknowledges(three) -> None:
     await three["a"].crash()
     three.hosts.heal()
     assert await three.elect() == "b"
-    assert await publish(await three.leader(), "one") == Placement(0, [0], [True], ANY)
+    assert await publish(await three.leader(), "one") == Placement(0, [0], [True], ANY, ANY)
 
 
 async def test_records_of_earlier_epochs_commit_only_with_the_epoch_record(

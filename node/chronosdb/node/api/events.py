@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Final
 
 import numpy as np
@@ -34,6 +35,8 @@ class PublishResult(Struct, frozen=True):
     duplicates: list[bool]
     #: The state of each duplicate's original; None for a new event.
     states: Sequence[str | None]
+    #: How long each duplicate's original has been stored, by its offset, if the leader has said so.
+    ages_ms: dict[int, int] = {}
 
     @classmethod
     def of(cls, response: m.Published, count: int) -> PublishResult:
@@ -41,7 +44,9 @@ class PublishResult(Struct, frozen=True):
         states = states_of(response, count)
         if response.offsets:
             offsets = array("q", response.offsets).tolist()
-            return cls(offsets, list(map(bool, response.duplicates)), states)
+            originals = compress(offsets, response.duplicates)
+            ages_ms = dict(zip(originals, array("q", response.ages), strict=False))
+            return cls(offsets, list(map(bool, response.duplicates)), states, ages_ms)
         first = response.first_offset
         return cls(list(range(first, first + count)), [False] * count, states)
 
@@ -95,7 +100,8 @@ def encode_placement(placement: Placement) -> m.Published:
     offsets = array("q", placement.offsets).tobytes()
     duplicates = bytes(placement.duplicates)
     states = bytes(map(STATES.index, placement.states))
-    return m.Published(NO_REQUEST, placement.first_offset, offsets, duplicates, states)
+    ages = array("q", placement.ages_ms).tobytes()
+    return m.Published(NO_REQUEST, placement.first_offset, offsets, duplicates, states, ages)
 
 
 def report_placement(

@@ -44,6 +44,20 @@ async def test_an_event_is_published_moved_and_cancelled_without_its_key(autojum
 
 
 @pytest.mark.long
+@everywhere
+async def test_a_duplicate_tells_the_age_of_its_original(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        events = [{"message_id": name, "payload": "", "key": "k"} for name in "abcc"]
+        for event in events[:2]:
+            await api.post(EVENTS, **event)
+            await trio.sleep(5)
+        results = (await api.post("/topics/t/batch", events=events))["results"]
+        assert [round(one["age_ms"], -3) for one in results[:2]] == [10_000, 5000]
+        assert "age_ms" not in results[2]
+        assert results[3]["age_ms"] == 0
+
+
+@pytest.mark.long
 async def test_a_new_topic_is_usable_through_every_node_at_once(autojump_clock):
     async with cluster_api(autojump_clock) as (api, _):
         for name in ("events", "count", "groups", "partitions", "replay", "dead-letters"):

@@ -81,6 +81,8 @@ _EVENTS: Final = {
     "state": "Whether the event still waits, has come due, or was cancelled.",
     "Published.schedule_ts": "The due time in epoch ms, which is the time of the request if none"
     " was given. Null for a duplicate, which keeps the original's.",
+    "Published.age_ms": "How long a duplicate's original has been stored, in ms. Absent with"
+    " `replace` or `if_pending`, and if the partition's leader runs 0.11.0 or earlier.",
     "Published.state": "The state of the original if this is a duplicate, or else null.",
 }
 _SELECTIONS: Final = {

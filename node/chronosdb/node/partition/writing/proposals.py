@@ -89,6 +89,8 @@ class Placement(Struct, frozen=True):
     duplicates: Sequence[bool] | None = None
     #: The state of each duplicate's original, in the order of the duplicates.
     states: Sequence[EventState] = ()
+    #: How long each of them has been stored. Empty if that is unknown.
+    ages_ms: Sequence[int] = ()
 
 
 class PublishProposal:
@@ -119,6 +121,11 @@ class PublishProposal:
     @cached_property
     def _existing(self) -> dict[tuple[int, int], Existing]:
         """How event i compares with the stored event at an offset, by (i, offset)."""
+        return {}
+
+    @cached_property
+    def _published_ms(self) -> dict[int, int]:
+        """The log time of each compared event, by its offset."""
         return {}
 
     @cached_property
@@ -195,13 +202,15 @@ class PublishProposal:
         ]
 
     def _note_states(self, staging: Staging) -> None:
-        """Add to the result whether each duplicate's original is pending, fired or cancelled."""
+        """Add to the result the state and the age of each duplicate's original."""
         assert self._placement is not None
         offsets = self._placement.offsets
         duplicates = self._placement.duplicates
         if offsets and duplicates:
-            states = list(map(staging.event_state, compress(offsets, duplicates)))
-            self._placement = replace(self._placement, states=states)
+            originals = list(compress(offsets, duplicates))
+            states = list(map(staging.event_state, originals))
+            ages_ms = [staging.age_ms(one, self._published_ms.get(one)) for one in originals]
+            self._placement = replace(self._placement, states=states, ages_ms=ages_ms)
 
     def committed(self) -> None:
         assert self._placement is not None
@@ -281,11 +290,13 @@ class PublishProposal:
             if (stored := staging.in_memory(offset)) is not None:
                 row = offset - stored.start
                 self._existing[i, offset] = Existing.of(self._batch, i, stored.batch, row)
+                self._published_ms[offset] = stored.published_ms
             elif (i, offset) not in self._read:
                 on_disk.append((i, offset))
 
         def compare(i: int, offset: int, page: Page, row: int) -> None:
             self._existing[i, offset] = Existing.of(self._batch, i, page.batch, row)
+            self._published_ms[offset] = page.published_at(row)
             self._read.add((i, offset))
 
         staging.read_first(on_disk, compare)

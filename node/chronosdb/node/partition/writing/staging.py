@@ -186,6 +186,12 @@ class Staging(Struct):
             return EventState.FIRED if fires_now else EventState.PENDING
         return event_state(self.state.timers, offset)
 
+    def age_ms(self, offset: int, published_ms: int | None) -> int:
+        """Return how long the event at `offset` has been stored, given its record's log time."""
+        if published_ms is None or self._published_with(offset) is not None:
+            return 0
+        return max(0, self.now_ms + self.state.times.offset_ms - published_ms)
+
     def is_about_to_fire(self, offset: int) -> bool:
         """Tell whether this write group both stores and fires an event, which no consumer has seen."""
         is_new = offset not in self.withdrawn and self._published_with(offset) is not None
