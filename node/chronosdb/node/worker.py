@@ -22,7 +22,7 @@ from chronosdb.node.app.node import StartedNode
 from chronosdb.node.configuration.config import Config, node_command
 from chronosdb.node.main import run_service
 from chronosdb.node.processes.link import LINK_DECODER, LINK_VARIABLE
-from chronosdb.node.processes.ready_message import DRAINED, HEARTBEAT, HEARTBEAT_S, ReadyMessage
+from chronosdb.node.processes.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
 from chronosdb.node.processes.supervised import SupervisedNode
 from chronosdb.node.runtime.disk.threads import start_daemon
 from chronosdb.node.runtime.resources import gc_tuning
@@ -46,9 +46,9 @@ async def _send_heartbeats(pipe: int) -> None:
                 await stream.send_all(HEARTBEAT)
 
 
-def _report_drained() -> None:
+def _report(news: bytes) -> None:
     with suppress(OSError):  # The supervisor is gone, or does not read.
-        sys.stdout.buffer.write(DRAINED)
+        sys.stdout.buffer.write(news)
         sys.stdout.buffer.flush()
 
 
@@ -80,7 +80,7 @@ def _exit_at_end(pipe: int) -> None:
 
 def _run(config: Config) -> None:
     link = LINK_DECODER.decode(os.environ[LINK_VARIABLE])
-    node = partial(SupervisedNode, config, link, _report_drained)
+    node = partial(SupervisedNode, config, link, _report)
     run_service(config, node, _Announcement(), worker=config.node_id)
 
 

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
+from chronosdb.node.peers.link import Link
 from chronosdb.raft import NodeState
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
@@ -63,22 +64,71 @@ async def test_a_request_whose_client_left_during_the_start_is_not_stored(clock)
         assert await api.pages("/topics/t/events") == []
 
 
-@pytest.mark.parametrize(("stops_after_s", "waits_s"), [(60, 10), (2, 2)])
-async def test_a_node_without_a_majority_refuses_a_request_in_the_end(
-    clock, stops_after_s, waits_s
-):
+def delay_dials(monkeypatch, delay_s):
+    async def dial_late(link):
+        await trio.sleep(delay_s)
+        return await dial(link)
+
+    dial = Link._dial
+    monkeypatch.setattr(Link, "_dial", dial_late)
+
+
+async def time_to_refuse(machine):
+    began_s = trio.current_time()
+    assert (await Api(machine).post("/topics/t/events", 503, payload="x"))["retryable"]
+    return trio.current_time() - began_s
+
+
+@pytest.mark.parametrize(("dial_s", "waits_s"), [(0, 0), (60, 1.5)], ids=["refusing", "silent"])
+async def test_no_request_waits_for_a_node_without_a_majority(clock, monkeypatch, dial_s, waits_s):
+    async with cluster(clock) as nodes:
+        machine = nodes.any
+        await nodes.stop()
+        delay_dials(monkeypatch, dial_s)
+        machine.launch()
+        await trio.sleep(0.5)
+        assert await time_to_refuse(machine) == pytest.approx(waits_s, abs=0.1)
+        assert await time_to_refuse(machine) == 0
+        await machine.stop()
+
+
+async def test_a_stop_refuses_a_request_that_waits_for_the_start(clock, monkeypatch):
     async def stop_later():
-        await trio.sleep(stops_after_s)
+        await trio.sleep(1)
         await machine.stop()
 
     async with cluster(clock) as nodes, trio.open_nursery() as nursery:
         machine = nodes.any
-        await nodes.stop()
+        await machine.stop()
+        delay_dials(monkeypatch, 60)
         machine.launch()
         nursery.start_soon(stop_later)
-        began_s = trio.current_time()
-        assert (await Api(machine).post("/topics/t/events", 503, payload="x"))["retryable"]
-        assert trio.current_time() - began_s == pytest.approx(waits_s)
+        assert await time_to_refuse(machine) == pytest.approx(1)
+
+
+async def test_a_request_waits_for_a_node_whose_majority_answers_late(clock, monkeypatch):
+    async with cluster_api(clock) as (_, nodes):
+        machine, other, _ = nodes.running
+        await machine.stop()
+        await other.stop()
+        delay_dials(monkeypatch, 0.75)
+        machine.launch()
+        await Api(machine).get("/topics")
+        await machine.settled()
+
+
+async def test_requests_wait_again_once_a_majority_has_returned(clock):
+    async with cluster_api(clock) as (_, nodes):
+        machine, other, _ = nodes.running
+        await nodes.stop()
+        machine.launch()
+        await trio.sleep(5)
+        other.launch()
+        await trio.sleep(0.11)
+        assert await status_of(machine, "/ready") == (503, "STARTING")
+        await Api(machine).get("/topics")
+        await machine.settled()
+        await other.settled()
 
 
 @everywhere

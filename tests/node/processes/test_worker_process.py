@@ -63,6 +63,30 @@ async def test_a_worker_that_never_served_is_not_restarted(
     assert worker.restarts == 0
 
 
+@pytest.mark.parametrize(("news", "lacks_majority"), [("-", True), ("-+", False)])
+async def test_a_starting_worker_reports_whether_it_lacks_a_majority(
+    scripted: Callable[..., Worker], news: str, lacks_majority: bool
+) -> None:
+    worker = scripted(f"import os; os.write(1, b'{news}')", STAYS)
+    told = trio.Event()
+    worker.on_majority = told.set
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(worker.run)
+        await told.wait()
+        assert worker.lacks_majority == lacks_majority
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_worker_serves_after_it_has_lacked_a_majority(
+    scripted: Callable[..., Worker],
+) -> None:
+    worker = scripted("import os; os.write(1, b'-+-')", SERVES, STAYS)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(worker.run)
+        assert not worker.lacks_majority
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.long
 async def test_an_exited_worker_restarts_at_the_same_address(
     scripted: Callable[..., Worker],

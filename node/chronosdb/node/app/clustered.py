@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Sequence
 from functools import partial
+from itertools import count
 from typing import Final
 
 import msgspec
@@ -66,7 +67,7 @@ from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.replication.rollback import RollbackGuard
 from chronosdb.node.runtime.environment import Environment, address_in_errors, advertised_address
-from chronosdb.node.runtime.life_cycle import Deadline
+from chronosdb.node.runtime.life_cycle import Deadline, Stage
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.tls.node_tls import NodeTls
@@ -78,6 +79,10 @@ logger = logging.getLogger(__name__)
 
 #: The interval between warnings while startup waits for a majority.
 _EXPLAIN_S: Final = 5.0
+#: How long a starting node expects an answer to its first dials. That time passes in steps, so that
+#: a stall of the node costs its peers only one of them.
+_FIRST_DIALS_S: Final = 2.0
+_MAJORITY_POLL_S: Final = 0.05
 _RETRY_S: Final = 0.5
 _CLOCK_POLL_S: Final = 0.02
 #: How long startup waits for the node lease. A node with a skewed clock gets none; it then serves
@@ -258,6 +263,8 @@ class ClusterMode:
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            if not self.is_standalone:  # Its workers wait only for each other.
+                nursery.start_soon(self._follow_majority)
             with trio.CancelScope() as waiting:
                 nursery.start_soon(self._explain_waiting, waiting)
                 await nursery.start(self.metadata.run)
@@ -427,6 +434,29 @@ class ClusterMode:
                 await trio.sleep(_RETRY_S)
             else:
                 await changed.wait()
+
+    async def _follow_majority(self) -> None:
+        """Tell the life cycle whether the start can reach the nodes that it needs, until it ends."""
+        life = self._env.life
+        for step in count(1):
+            await trio.sleep(_MAJORITY_POLL_S)
+            if life.stage is not Stage.STARTING:
+                return
+            is_early = step * _MAJORITY_POLL_S < _FIRST_DIALS_S
+            life.note_majority(is_lacking=not self._may_reach_majority(is_early=is_early))
+
+    def _may_reach_majority(self, *, is_early: bool) -> bool:
+        peers = self._cluster.peers
+
+        def counts(name: str) -> bool:
+            if name == self._me:
+                return not self._guard.is_suspect
+            return peers.is_up(name) or (is_early and peers.is_untried(name))
+
+        if self._cluster.founding is not None and self._cluster.founding.awaits_all:
+            return all(map(counts, self._cluster.bootstrap_record.peers))
+        voters = self.metadata.voters
+        return 2 * sum(map(counts, voters)) > len(voters)
 
     async def _explain_waiting(self, scope: trio.CancelScope) -> None:
         """Periodically log why startup is still waiting."""

@@ -252,6 +252,11 @@ class Metadata:
         return self._replica.leader
 
     @property
+    def voters(self) -> tuple[str, ...]:
+        """The voters according to this node's log, which a start knows before any view."""
+        return self._replica.voters
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node believes that it is the Raft leader."""
         return self._replica.is_leader

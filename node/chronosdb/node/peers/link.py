@@ -153,6 +153,8 @@ class Link:
         self._addresses = deque(
             dict.fromkeys((address, context.configured_addresses.get(peer, address)))
         )
+        #: The addresses at which no attempt has ended yet.
+        self.untried = set(self._addresses)
         #: Whether the last attempt completed a handshake.
         self._found = False
         #: Set if the peer has connected to this node since that attempt began.
@@ -210,6 +212,7 @@ class Link:
             self._found = False
             self._has_called = trio.Event()
             problem = await self._connect()
+            self.untried.discard(self._addresses[0])
             if self._addresses[0] == self.address:
                 self._report(problem)
             share = 0.5 + self._context.random() / 2

@@ -126,6 +126,10 @@ class Peers:
         """Return whether the outbound connection to `peer` is open."""
         return peer in self._links and self._links[peer][0].is_up
 
+    def is_untried(self, peer: str) -> bool:
+        """Return whether the first dials to `peer` have not failed yet."""
+        return peer in self._links and bool(self._links[peer][0].untried)
+
     def has_answered(self, peer: str, since_s: float) -> bool:
         """Return whether `peer` is connected, and has answered a ping after a time."""
         return self.is_up(peer) and self._links[peer][0].answered_s > since_s

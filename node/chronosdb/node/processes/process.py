@@ -18,7 +18,14 @@ from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.processes.link import LINK_VARIABLE, SupervisorLink
 from chronosdb.node.processes.orders import Exited, Order, OrderSender
-from chronosdb.node.processes.ready_message import DRAINED, HEARTBEAT_S, READY_DECODER, ReadyMessage
+from chronosdb.node.processes.ready_message import (
+    DRAINED,
+    HEARTBEAT_S,
+    MAJORITY,
+    NO_MAJORITY,
+    READY_DECODER,
+    ReadyMessage,
+)
 from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.node.runtime.network.socket_passing import ConnectionSender
 from chronosdb.node.runtime.network.streams import TcpStream
@@ -85,6 +92,9 @@ class WorkerProcess:
         self.restarts = 0
         #: Called when the worker has ended, and is to be restarted.
         self.on_exit: Callable[[], None] = lambda: None
+        #: Whether the worker is starting and cannot reach a majority, and who is told of changes.
+        self.lacks_majority = False
+        self.on_majority: Callable[[], None] = lambda: None
         #: The listen address. It is kept across restarts so that clients can reconnect.
         self.address: str | None = None
 
@@ -185,7 +195,7 @@ class WorkerProcess:
     async def _watch(self, process: trio.Process, task_status: trio.TaskStatus[None]) -> int:
         logger.debug("started worker process %s with pid %d", self.name, process.pid)
         try:
-            self.serving = await _read_ready_message(process)
+            self.serving = await self._read_ready_message(process)
             if self.serving is not None:
                 self.address = self.serving.address
                 logger.info("process %s serves on %s", self.name, self.address)
@@ -198,6 +208,22 @@ class WorkerProcess:
                 self._drained.set()
             with trio.CancelScope(shield=True):
                 await self._stop(process)
+
+    async def _read_ready_message(self, process: trio.Process) -> ReadyMessage | None:
+        """Read the worker's ready message; return None if it exits or sends anything else."""
+        assert process.stdout is not None
+        line = b""
+        while not line.endswith(b"\n"):
+            chunk = await process.stdout.receive_some(_LINE_BYTES)
+            self.lacks_majority = not line and chunk.endswith(NO_MAJORITY)
+            self.on_majority()
+            if not chunk or len(line) > _LINE_BYTES:
+                return None
+            line = (line + chunk).lstrip(MAJORITY + NO_MAJORITY)
+        try:
+            return READY_DECODER.decode(line)
+        except msgspec.MsgspecError:
+            return None
 
     async def _kill_if_hung(self, process: trio.Process) -> None:
         """Read heartbeats until the process exits, or kill it if they stop.
@@ -243,21 +269,6 @@ class WorkerProcess:
             raise WorkerFailed(
                 f"{self.name} failed while stopping: see its log output for the reason"
             )
-
-
-async def _read_ready_message(process: trio.Process) -> ReadyMessage | None:
-    """Read the worker's ready message; return None if it exits or sends anything else."""
-    assert process.stdout is not None
-    line = b""
-    while not line.endswith(b"\n"):
-        chunk = await process.stdout.receive_some(_LINE_BYTES)
-        if not chunk or len(line) > _LINE_BYTES:
-            return None
-        line += bytes(chunk)
-    try:
-        return READY_DECODER.decode(line)
-    except msgspec.MsgspecError:
-        return None
 
 
 def _failure(name: str, code: int) -> Exception:

@@ -1,4 +1,4 @@
-"""The line that a worker sends to its supervisor once it is serving, and the bytes that follow it."""
+"""The line that a worker sends to its supervisor once it is serving, and the bytes around it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ HEARTBEAT: Final = b"\n"
 HEARTBEAT_S: Final = 1.0
 #: The answer to `Order.DRAIN`, once the worker has finished its requests.
 DRAINED: Final = b"."
+#: Before the line: the worker cannot reach a majority of the voters, or it can again.
+NO_MAJORITY: Final = b"-"
+MAJORITY: Final = b"+"
 
 
 class ReadyMessage(msgspec.Struct, frozen=True):

@@ -25,7 +25,7 @@ from chronosdb.node.processes.endpoints import TIMEOUT_S, client_headers, get
 from chronosdb.node.processes.link import SupervisorLink
 from chronosdb.node.processes.orders import Exited, Message, Order, receive_orders
 from chronosdb.node.processes.proxy import TIMELINE, WorkerProxy
-from chronosdb.node.processes.ready_message import ReadyMessage
+from chronosdb.node.processes.ready_message import DRAINED, MAJORITY, NO_MAJORITY, ReadyMessage
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.life_cycle import LifeCycle
 from chronosdb.node.runtime.network.addresses import split_address
@@ -37,13 +37,13 @@ class SupervisedNode:
     """Runs a worker, with the same `run` and `stop` as a `Node`."""
 
     def __init__(
-        self, config: Config, link: SupervisorLink, on_drained: Callable[[], None] = lambda: None
+        self, config: Config, link: SupervisorLink, report: Callable[[bytes], None] = lambda _: None
     ) -> None:
-        """`on_drained` tells the supervisor that the worker has followed `Order.DRAIN`."""
+        """`report` sends the supervisor one of the bytes of `ready_message.py`."""
         self._config = config
         self._link = link
         self._node = Node(config, supervisor_secret=link.secret.encode())
-        self._on_drained = on_drained
+        self._report = report
         self._findings: list[Problem] = []
         self._is_told_to_drain = False
         self._stop = trio.Event()
@@ -51,6 +51,7 @@ class SupervisedNode:
         self._node.after_requests = self._wait_for_machine
         if link.gives_orders:
             self._node.life.reachability.await_machine()
+            self._node.life.on_majority = lambda lacks: report(NO_MAJORITY if lacks else MAJORITY)
 
     def stop(self) -> None:
         """Begin a graceful stop, or finish the one that the supervisor has begun."""
@@ -91,7 +92,7 @@ class SupervisedNode:
     async def _wait_for_machine(self) -> None:
         """Go on serving the other workers, and the supervisor's relay, until they have finished."""
         if self._is_told_to_drain:
-            self._on_drained()
+            self._report(DRAINED)
             await self._stop.wait()
         else:  # This worker stops alone.
             self._node.http.drain()

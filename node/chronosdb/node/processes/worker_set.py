@@ -69,7 +69,7 @@ class WorkerSet:
         self._config = config
         self._disk = env.disk
         self._network = env.network
-        self._reachability = env.life.reachability
+        self._life = env.life
         self._identity = identity
         self._connect = connect
         self._link = link
@@ -292,9 +292,14 @@ class WorkerSet:
             return arguments(config_of(self._config, self._identity, number, name, listen=listen))
 
         timeout_s = self._config.shutdown_timeout_ms / 1000
-        process = WorkerProcess(name, command, timeout_s, self._link, self._reachability.has_begun)
+        is_reachable = self._life.reachability.has_begun
+        process = WorkerProcess(name, command, timeout_s, self._link, is_reachable)
+        process.on_majority = self._note_majority
         process.on_exit = partial(self._report_exit, name)
         return process
+
+    def _note_majority(self) -> None:
+        self._life.note_majority(is_lacking=all(one.lacks_majority for one in self._processes))
 
     def _report_exit(self, name: str) -> None:
         for process in self._processes:

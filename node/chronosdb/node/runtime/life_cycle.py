@@ -6,7 +6,8 @@ It is the same for a standalone node, a cluster's node, a worker process and its
 Stage     Requests                                    `/ready`
 ========  ==========================================  ===========================================
 STARTING  Wait: over HTTP in `wait_for_start`, and    503
-          otherwise in the listener's backlog
+          otherwise in the listener's backlog. A
+          node without a majority refuses them
 SERVING   Are served                                  200, once every stored partition is open
 DRAINING  Are served, but a pull leases nothing and   503
           a long poll ends. HTTP responses close
@@ -27,7 +28,7 @@ The workers of a machine take step 3 together, because each serves requests for 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from math import inf
@@ -37,9 +38,9 @@ import trio
 
 from chronosdb.node.runtime.reachability import Reachability
 
-#: How long a request waits for a failover, or for a node that has not found its cluster yet.
+#: How long a request waits for a failover, or for a starting node's metadata.
 FAILOVER_WAIT_S: Final = 10.0
-#: How long it waits for a node that is known to be on its way.
+#: How long it waits for a node that has only its own work left.
 _OPENING_WAIT_S: Final = 30.0
 #: As many as the HTTP API serves at a time.
 _WAITING_MAX: Final = 4096
@@ -70,6 +71,10 @@ class LifeCycle:
         self.stage = Stage.STARTING
         #: Whether a start has only its own work left, such as opening partitions.
         self.is_opening = False
+        #: Whether a start has found that it cannot reach a majority of the voters.
+        self.lacks_majority = False
+        #: Called with each new value of `lacks_majority`.
+        self.on_majority: Callable[[bool], None] = lambda _: None
         #: Whether it is SERVING or DRAINING.
         self.takes_requests = False
         #: Whether the process serves, and has finished its start.
@@ -79,7 +84,8 @@ class LifeCycle:
         #: Whether step 2 of a stop has begun, so that a request should start no optional work.
         self.is_closing = False
         self.reachability = Reachability()
-        self._started = trio.Event()
+        #: Set when requests have no more reason to wait.
+        self._decided = trio.Event()
         self._waiting = 0
         #: An ordered set, so that simulations are deterministic.
         self._polls: dict[trio.CancelScope, None] = {}
@@ -91,7 +97,17 @@ class LifeCycle:
         if self.stage is Stage.STARTING:
             self.stage = Stage.SERVING
             self.takes_requests = True
-            self._started.set()
+            self._decided.set()
+
+    def note_majority(self, *, is_lacking: bool) -> None:
+        """Note whether a start is held up by other nodes. No request waits for such a start."""
+        if self.stage is Stage.STARTING and is_lacking != self.lacks_majority:
+            self.lacks_majority = is_lacking
+            if is_lacking:
+                self._decided.set()
+            else:
+                self._decided = trio.Event()
+            self.on_majority(is_lacking)
 
     def finish_start(self) -> None:
         """Become ready."""
@@ -115,15 +131,16 @@ class LifeCycle:
         return self._stop_began_s + deadline.value * self._stop_timeout_s
 
     async def wait_for_start(self) -> None:
-        """Hold a request while the process is starting, but not for long."""
+        """Hold a request while the process is starting and on its way, but not for long."""
         if self.stage is Stage.STARTING and self._waiting < _WAITING_MAX:
+            decided = self._decided
             self._waiting += 1
             try:
                 with trio.move_on_after(FAILOVER_WAIT_S):
-                    await self._started.wait()
+                    await decided.wait()
                 with trio.move_on_after(_OPENING_WAIT_S - FAILOVER_WAIT_S):
-                    if self.is_opening and self.stage is Stage.STARTING:
-                        await self._started.wait()
+                    if self.is_opening:
+                        await decided.wait()
             finally:
                 self._waiting -= 1
 
@@ -144,6 +161,6 @@ class LifeCycle:
         self.takes_requests = stage is Stage.DRAINING
         self.is_ready = False
         self.is_stopping = True
-        self._started.set()
+        self._decided.set()
         for scope in self._polls:
             scope.cancel()
