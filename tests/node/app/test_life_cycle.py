@@ -7,15 +7,17 @@ from contextlib import AsyncExitStack
 import pytest
 import trio
 
+from chronosdb.node.frontends.http.probes import NodeEndpoints
 from chronosdb.node.peers.link import Link
 from chronosdb.raft import NodeState
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
-from tests.support.http_transport import call, connected, request
+from tests.support.http_transport import call, connected, request, server_of
 from tests.support.in_cluster import cluster
 
 pytestmark = pytest.mark.long
 PULL = "/topics/t/groups/g/pull"
+PARSERS = pytest.mark.parametrize("newline", [b"\r\n", b"\n"], ids=["strict", "fallback"])
 
 
 def first(world):
@@ -175,10 +177,28 @@ async def test_a_draining_node_leases_nothing_and_sends_its_client_elsewhere(clo
         assert {event["attempt"] for event in events} == {1}
 
 
+def get(path, newline):
+    return b"GET " + path + b" HTTP/1.1" + newline + b"host: localhost" + newline * 2
+
+
+async def keep_busy(stream, newline=b"\r\n", path=b"/api/v1/topics"):
+    """Send three requests, over a little more than a second."""
+    for pause_s in (0, 0.6, 0.6):
+        await trio.sleep(pause_s)
+        await stream.send_all(get(path, newline))
+        assert (await reply_on(stream)).status == 200
+
+
+async def time_to_stop(machine):
+    began_s = trio.current_time()
+    await machine.stop()
+    return trio.current_time() - began_s
+
+
 async def test_a_kept_connection_is_told_that_it_closes(clock):
     async with standalone_api(clock) as (_, node), trio.open_nursery() as nursery:
         async with connected(node.node.http) as stream:
-            assert b"connection" not in (await call(stream, "events", payload="x")).headers
+            await keep_busy(stream)
             nursery.start_soon(node.stop)
             await trio.sleep(0.9)
             reply = await call(stream, "events", payload="x")
@@ -186,37 +206,60 @@ async def test_a_kept_connection_is_told_that_it_closes(clock):
         assert reply.headers[b"connection"] == b"close"
 
 
-@pytest.mark.parametrize("newline", [b"\r\n", b"\n"], ids=["strict", "fallback"])
-@pytest.mark.parametrize(("idle_s", "stop_s"), [(3, 0), (0.25, 0.75)])
-async def test_an_idle_connection_holds_up_a_stop_for_a_second_at_most(
-    clock, newline, idle_s, stop_s
+@everywhere
+@PARSERS
+@pytest.mark.parametrize(
+    ("path", "idle_s", "stop_s"),
+    [(b"/api/v1/topics", 3, 0), (b"/api/v1/topics", 0.25, 0.75), (b"/ready", 0, 0)],
+)
+async def test_an_idle_connection_holds_up_a_stop_until_the_port_is_quiet(
+    clock, start, newline, *, path, idle_s, stop_s
 ):
-    async with standalone_api(clock) as (_, node), connected(node.node.http) as stream:
-        await stream.send_all(b"GET /health HTTP/1.1" + newline + b"host: localhost" + newline * 2)
-        assert (await reply_on(stream)).status == 200
+    async with start(clock) as (_, world), connected(first(world).node.http) as stream:
+        await keep_busy(stream, newline, path)
         await trio.sleep(idle_s)
-        began_s = trio.current_time()
-        await node.stop()
-        assert trio.current_time() - began_s == pytest.approx(stop_s, abs=0.05)
+        assert await time_to_stop(first(world)) == pytest.approx(stop_s, abs=0.2)
         assert await stream.receive_some() == b""
 
 
-@pytest.mark.parametrize("newline", [b"\r\n", b"\n"], ids=["strict", "fallback"])
+@pytest.mark.parametrize(("start", "stop_s"), [(standalone_api, 0), (cluster_api, 1)])
+async def test_only_a_cluster_waits_for_what_follows_a_single_request(clock, start, stop_s):
+    async with start(clock) as (_, world), connected(first(world).node.http) as stream:
+        await trio.sleep(2)
+        await call(stream, "events", payload="x")
+        assert await time_to_stop(first(world)) == pytest.approx(stop_s, abs=0.2)
+
+
+@PARSERS
 async def test_a_proxy_can_use_up_its_pool_of_idle_connections(clock, newline):
-    probe = b"GET /health HTTP/1.1" + newline + b"host: localhost" + newline * 2
-    async with cluster_api(clock) as (_, nodes), AsyncExitStack() as stack:
+    listing = get(b"/api/v1/topics", newline)
+    async with cluster_api(clock) as (api, nodes), AsyncExitStack() as stack:
         machine = nodes.any
         pool = [await stack.enter_async_context(connected(machine.node.http)) for _ in range(3)]
         for stream in pool:
-            await stream.send_all(probe)
+            await stream.send_all(listing)
             await reply_on(stream)
+        await api.post(PULL)
+        polling = await stack.enter_async_context(connected(machine.node.http))
+        await send(polling, "groups/g/pull", wait="50s")
         await trio.sleep(5)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(machine.stop)
             for stream in pool:
                 await trio.sleep(0.8)
-                await stream.send_all(probe)
+                await stream.send_all(listing)
                 assert (await reply_on(stream)).headers[b"connection"] == b"close"
+
+
+@pytest.mark.usefixtures("clock")
+async def test_a_worker_does_not_take_its_share_of_a_port_for_the_whole():
+    server = server_of(NodeEndpoints(), is_shared=True)
+    async with connected(server) as stream:
+        await keep_busy(stream, path=b"/health")
+        began_s = trio.current_time()
+        server.drain()
+        await server.close(in_cluster=True)
+        assert trio.current_time() - began_s == pytest.approx(1)
 
 
 async def test_an_idle_connection_stays_open_until_the_port_closes(clock):
@@ -314,3 +357,28 @@ async def test_a_refused_upload_does_not_hold_up_a_stop(clock):
         assert (await reply_on(stream)).status == 404
         with trio.fail_after(1.1):
             await node.stop()
+
+
+@everywhere
+@PARSERS
+@pytest.mark.parametrize(("pause_s", "status"), [(0.8, 200), (60, 503)])
+async def test_a_stop_ends_an_upload_only_if_it_stalls(clock, start, newline, pause_s, status):
+    async def drip():
+        for byte in data[-5:]:
+            await trio.sleep(pause_s)
+            await stream.send_all(bytes([byte]))
+
+    data = request("events", payload="x", after="1h").replace(b"\r\n", newline)
+    async with start(clock) as (api, world):
+        machine = first(world)
+        await trio.sleep(2)
+        async with connected(machine.node.http) as stream, trio.open_nursery() as nursery:
+            await stream.send_all(data[:-5])
+            nursery.start_soon(drip)
+            await trio.sleep(0.01)
+            assert await time_to_stop(machine) == pytest.approx(4 if status == 200 else 1, abs=0.3)
+            assert (await reply_on(stream)).status == status
+            nursery.cancel_scope.cancel()
+        machine.launch()
+        await machine.settled()
+        assert len(await api.pages("/topics/t/events")) == (status == 200)

@@ -67,7 +67,7 @@ class SupervisedNode:
             if self._link.public:
                 pages = self.pages()
                 assert isinstance(pages.site, Guard)
-                server = node.http_server(pages, pacing=pages.site.pacing)
+                server = node.http_server(pages, pacing=pages.site.pacing, is_shared=True)
                 node.http_entrance = server
                 nursery.start_soon(server.run, [ConnectionReceiver(self._link.channel)])
             await node.run(task_status)

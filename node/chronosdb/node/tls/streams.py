@@ -276,6 +276,10 @@ class AcceptedStream(Stream):
         return self._transport.host_answers()
 
     @override
+    def transferred_bytes(self) -> int:
+        return self._transport.transferred_bytes()
+
+    @override
     def certificate_name(self) -> str | None:
         return None if self._stream is None else self._stream.certificate_name()
 

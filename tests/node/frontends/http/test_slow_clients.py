@@ -2,7 +2,7 @@
 
 import json
 import tracemalloc
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from types import SimpleNamespace
 
 import h2.connection
@@ -15,6 +15,7 @@ from chronosdb.node.frontends.http import requests
 from chronosdb.node.processes.proxy import WorkerProxy
 from chronosdb.node.runtime.life_cycle import LifeCycle
 from chronosdb.node.runtime.resources.budget import Budget
+from chronosdb.testing.network import MemoryStream
 from tests.process.http_protocol import cases
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.http_api import standalone_api
@@ -309,3 +310,57 @@ async def test_an_unencoded_letter_in_http2_is_served_as_if_it_were_encoded():
     async with connected(server_of(show)) as stream:
         await (client := Http2(stream)).request("/é%2F?key=é".encode())
         assert await client.response() == b"/%C3%A9%2F key=%C3%A9"
+
+
+async def time_to_close(server):
+    await trio.sleep(0.01)
+    began_s = trio.current_time()
+    server.drain()
+    await server.close(in_cluster=False)
+    return trio.current_time() - began_s
+
+
+@pytest.mark.parametrize("way", ["usual", "loose"])
+async def test_a_stop_ends_a_download_that_has_stalled(way):
+    async with connected(server := page_server(2 * MIB)) as stream:
+        await stream.send_all(get(way))
+        assert await time_to_close(server) == pytest.approx(1, abs=0.2)
+        assert await read(stream, 2 * MIB, 2 * MIB) < 2 * MIB
+
+
+@pytest.mark.parametrize("way", ["usual", "loose"])
+async def test_a_stop_waits_for_a_download_whose_bytes_are_acknowledged(way, monkeypatch):
+    monkeypatch.setattr(MemoryStream, "transferred_bytes", lambda _: int(trio.current_time() * 2))
+    server = page_server(MIB)
+    async with connected(server) as stream, trio.open_nursery() as nursery:
+        await stream.send_all(get(way))
+        nursery.start_soon(time_to_close, server)
+        await trio.sleep(5)
+        assert await read(stream, MIB, MIB) == MIB
+
+
+@pytest.mark.parametrize("has_body", [True, False], ids=["upload", "download"])
+async def test_a_stop_ends_an_http2_stream_that_has_stalled(has_body):
+    async def page(exchange):
+        while exchange.has_more_body:
+            await exchange.receive()
+        await exchange.respond(200, {}, bytes(MIB))
+
+    async with connected(server := server_of(page)) as stream:
+        await Http2(stream).request(has_body=has_body)
+        assert await time_to_close(server) == pytest.approx(1, abs=0.2)
+
+
+async def test_a_stop_waits_for_a_steady_reader_of_http2():
+    async def page(exchange):
+        await exchange.respond(200, {}, bytes(MIB))
+        sent.set()
+
+    sent = trio.Event()
+    async with connected(server := server_of(page)) as stream, trio.open_nursery() as nursery:
+        await (client := Http2(stream)).request()
+        nursery.start_soon(time_to_close, server)
+        with suppress(trio.BrokenResourceError):  # The last window update follows the close.
+            await client.response(pause_s=0.1)
+    assert sent.is_set()
+    assert trio.current_time() > 2

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from functools import lru_cache
@@ -36,6 +37,7 @@ from chronosdb.node.frontends.http.parsing import (
     body_of,
     take_short_head,
 )
+from chronosdb.node.frontends.http.traffic import Traffic
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.concurrency.reusable_scope import ReusableScope
 from chronosdb.node.runtime.network.input_buffer import InputBuffer
@@ -55,6 +57,7 @@ class Port:
     now_ms: Callable[[], int]
     #: None if the port serves only probes.
     pacing: HttpAdmission | None
+    traffic: Traffic = field(default_factory=Traffic)
     #: Set when each connection is to end with its next response, when `idle` has been shortened for
     #: the stop, and when the listener has closed.
     draining: trio.Event = field(default_factory=trio.Event)
@@ -81,6 +84,13 @@ class Connection:
         self.is_dropping = False
         #: Whether the head that is awaited has had its extra time; see `_time_out`.
         self._had_extra_time = False
+        #: Whether it has answered a request, and no other has begun.
+        self._is_kept = False
+
+    def end_if_idle(self) -> None:
+        """End a connection that is between two requests."""
+        if self._is_kept and not (self.input.data or self.stream.has_input()):
+            self.input.end()
 
     async def run(self) -> None:
         """Serve requests until the connection is to be closed.
@@ -90,11 +100,13 @@ class Connection:
         """
         try:
             while await self._serve_one():
+                self._is_kept = True
                 if self.input.data:  # A long pipeline must not hold up other connections.
                     await trio.lowlevel.checkpoint()
         except Disconnected:
             return
         finally:
+            self._is_kept = False
             self.scope.close()
         if (self.input.data or self._expects_input) and not self.input.has_ended:
             await self.linger()
@@ -102,17 +114,19 @@ class Connection:
     async def _serve_one(self) -> bool:
         """Serve the next request, and return whether another may follow."""
         head = await self._next_head()
+        self._is_kept = False
         exchange = _Exchange(self, head)
         self.input.on_end = exchange.abandon
         if self.input.has_ended:
             exchange.abandon()
         self.input.resume()
+        self.port.traffic.begin(exchange)
         try:
             if b"expect" in head.headers and not head.is_old:
                 await exchange.meet_expectation()
             await self.port.app(exchange)
             if exchange.has_more_body and not exchange.unsent_bytes:
-                self._expects_input = exchange.is_last
+                self._expects_input = exchange.is_last and not exchange.has_stalled
                 if not exchange.is_last:
                     self.is_dropping = True
                     await exchange.discard_body()
@@ -125,6 +139,7 @@ class Connection:
                 await exchange.respond(exchange.refusal, {})
         finally:
             self.input.on_end = None
+            self.port.traffic.end(exchange)
         is_answered = bool(exchange.status) and not exchange.unsent_bytes
         return is_answered and not (exchange.is_last or exchange.has_more_body)
 
@@ -251,7 +266,11 @@ class _Exchange(Exchange):
         return part
 
     @override
-    async def receive(self) -> bytes:
+    def _waiting_for_client(self) -> AbstractContextManager[trio.CancelScope]:
+        return self._connection.port.traffic.waiting_for(self._connection.stream)
+
+    @override
+    async def _receive(self) -> bytes:
         source = self._connection.input
         if self.awaits_continue:
             await self._ask_for_body()

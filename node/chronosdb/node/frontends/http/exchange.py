@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from http import HTTPStatus
 from typing import Final, NamedTuple, TypeAlias
 
@@ -63,6 +63,10 @@ class Exchange(ABC):
     is_admitted = False
     #: Whether the client may hold its body back until `receive` asks for it.
     awaits_continue = False
+    #: Whether the request is for a probe or the metrics.
+    is_probe = False
+    #: Whether a stop has given up on the client, which had ceased to send or to read.
+    has_stalled = False
 
     def __init__(
         self,
@@ -110,9 +114,13 @@ class Exchange(ABC):
         """Return the part of the body that is at hand, which may be empty; see `receive`."""
         return b""
 
-    @abstractmethod
     async def receive(self) -> bytes:
         """Wait for the next part of the body, or raise Disconnected."""
+        if not self.has_stalled:
+            with self._waiting_for_client():
+                return await self._receive()
+        self.has_stalled = True
+        raise Disconnected
 
     async def discard_body(self) -> None:
         """Drop the rest of the body, as far as it arrives in time; see `linger`."""
@@ -156,6 +164,14 @@ class Exchange(ABC):
         self.unsent_bytes -= len(body)
 
     @abstractmethod
+    def _waiting_for_client(self) -> AbstractContextManager[trio.CancelScope]:
+        """Return a scope that a stop cancels if the client stalls; see `Traffic.waiting_for`."""
+
+    @abstractmethod
+    async def _receive(self) -> bytes:
+        """Do the work of `receive`."""
+
+    @abstractmethod
     def _begin_response(self, headers: Headers, body: bytes) -> bytes:
         """Do what needs no waiting, and return the bytes that are left for `_write`."""
 
@@ -173,7 +189,11 @@ class Exchange(ABC):
             while pieces:
                 share.resize(left)
                 scope.deadline = trio.current_time() + PIECE_S
-                await self._write(pieces[0])
+                with self._waiting_for_client() as wait:
+                    await self._write(pieces[0])
+                if wait.cancelled_caught:
+                    self.has_stalled = True
+                    raise Disconnected
                 left -= len(pieces.popleft())
                 if at_last_step - left >= STEP_BYTES:
                     at_last_step = left

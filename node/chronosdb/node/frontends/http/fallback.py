@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from string import punctuation
 from types import SimpleNamespace
@@ -33,16 +33,13 @@ from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import (
     PIECE_S,
     REASONS,
-    App,
     Disconnected,
     Exchange,
     Headers,
-    Remote,
     headers_of,
 )
 from chronosdb.node.frontends.http.parsing import MAX_HEAD_BYTES, local_target
 from chronosdb.node.frontends.http.problems import HttpError
-from chronosdb.node.runtime.resources.budget import Budget
 
 _Message: TypeAlias = dict[str, Any]
 _Receive: TypeAlias = Callable[[], Awaitable[_Message]]
@@ -68,7 +65,7 @@ async def serve(connection: Connection) -> None:
     config.keep_alive_max_requests = sys.maxsize
     config.accesslog = None
     config.errorlog = None
-    app = ASGIWrapper(cast("Any", partial(serve_asgi, port.app, connection.remote, port.output)))
+    app = ASGIWrapper(cast("Any", partial(serve_asgi, connection)))
     stream = cast("Any", _HypercornStream(connection))
     server = _Server(app, config, _Context(port), {}, stream)
     try:
@@ -79,32 +76,41 @@ async def serve(connection: Connection) -> None:
         vars(server).pop("protocol", None)  # It refers back to the server.
 
 
-async def serve_asgi(  # noqa: PLR0917 - the last three are ASGI's
-    app: App, remote: Remote, output: Budget, scope: _Message, receive: _Receive, send: _Send
+async def serve_asgi(
+    connection: Connection, scope: _Message, receive: _Receive, send: _Send
 ) -> None:
     """Serve one request that arrives through ASGI."""
     if scope["type"] != "http":
         await send({"type": "websocket.close"})  # Refuses the handshake with status 403.
         return
-    exchange = _Exchange(scope, send, remote, output)
+    exchange = _Exchange(scope, send, connection)
+    port = connection.port
     async with trio.open_nursery() as nursery:
         nursery.start_soon(exchange.pass_input, receive)
-        with suppress(Disconnected):
+        port.traffic.begin(exchange)
+        try:
             if exchange.headers.keys() >= {b"content-length", b"transfer-encoding"}:
                 # A proxy may have chosen the other of the two, and see other requests than we do.
                 await exchange.respond(400, {b"connection": b"close"})
             else:
-                await app(exchange)
+                await port.app(exchange)
             await exchange.finish()
+        except Disconnected:
+            pass
+        finally:
+            port.traffic.end(exchange)
         nursery.cancel_scope.cancel()
 
 
 @final
 class _Exchange(Exchange):
-    def __init__(self, scope: _Message, send: _Send, remote: Remote, output: Budget) -> None:
+    def __init__(self, scope: _Message, send: _Send, connection: Connection) -> None:
         headers = headers_of(scope["headers"])
         target = local_target(scope["raw_path"] + b"?" + scope["query_string"], headers)
-        super().__init__(scope["method"], target, headers, remote, output)
+        super().__init__(
+            scope["method"], target, headers, connection.remote, connection.port.output
+        )
+        self._connection = connection
         self._is_http2 = scope["http_version"] == "2"
         self.scope = trio.CancelScope()
         self._send = send
@@ -131,7 +137,11 @@ class _Exchange(Exchange):
             await self._send({"type": "http.response.body"})
 
     @override
-    async def receive(self) -> bytes:
+    def _waiting_for_client(self) -> AbstractContextManager[trio.CancelScope]:
+        return self._connection.port.traffic.waiting_for(self._connection.stream)
+
+    @override
+    async def _receive(self) -> bytes:
         try:
             message = await self._body.receive()
         except trio.EndOfChannel:
@@ -163,9 +173,15 @@ class _HypercornStream:
     def __init__(self, connection: Connection) -> None:
         self._input = connection.input
         self._stream = connection.stream
-        self.send_all = connection.stream.send_all
+        self._traffic = connection.port.traffic
         self.send_eof = connection.stream.send_eof
         self.linger = connection.linger
+
+    async def send_all(self, data: bytes) -> None:
+        with self._traffic.waiting_for(self._stream) as wait:
+            await self._stream.send_all(data)
+        if wait.cancelled_caught:
+            raise trio.TooSlowError
 
     async def receive_some(self, max_bytes: int) -> bytes:
         if not self._input.data:

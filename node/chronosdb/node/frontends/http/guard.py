@@ -9,7 +9,7 @@ from typing import Final
 
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.http.counts import RequestCounts
-from chronosdb.node.frontends.http.exchange import App, Exchange
+from chronosdb.node.frontends.http.exchange import App, Disconnected, Exchange
 from chronosdb.node.frontends.http.pacing import HttpAdmission
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.scheduling.admission import Admission
@@ -80,6 +80,11 @@ class Guard:
             await self._app(exchange)
         except HttpError as error:
             await error.respond(exchange)
+        except Disconnected:
+            if exchange.status or not exchange.has_stalled:
+                raise
+            detail = "the node is stopping, and the request body has stalled; try again"
+            await HttpError(503, "overloaded", detail).respond(exchange)
         finally:
             self._counts.add(exchange)
 

@@ -54,6 +54,7 @@ class Endpoints(ABC):
         return self._serve(unquote(exchange.path), exchange)
 
     async def _serve(self, path: str, exchange: Exchange) -> None:
+        exchange.is_probe = True
         status, content_type, body = await self.respond(path, exchange.credentials())
         if path == "/ready":
             self.life.reachability.note_probe(exchange.remote.address, is_ready=status == 200)

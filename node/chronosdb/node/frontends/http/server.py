@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Final, TypeAlias
 
 import trio
@@ -13,6 +14,7 @@ from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import App, Remote
 from chronosdb.node.frontends.http.pacing import Decision, FirstPublish, HttpAdmission
 from chronosdb.node.frontends.http.parsing import Unparsable
+from chronosdb.node.frontends.http.traffic import CHECK_S
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.concurrency.signal import Signal
@@ -65,7 +67,10 @@ class Server:
         *,
         hand_over: HandOver | None = None,
         pacing: HttpAdmission | None = None,
+        is_shared: bool = False,
     ) -> None:
+        """`is_shared` says that other processes serve further connections of the same port."""
+        self._is_shared = is_shared
         idle = Timeouts(idle_timeout_ms / 1000)
         self._port = Port(app, output, idle, clock.system_ms, pacing)
         self._pacing = pacing
@@ -147,7 +152,8 @@ class Server:
 
         During a drain, a proxy reaches for the idle connections in its pool, so a close is likely to
         cross a request. In a cluster, they stay open for as long as that goes on. A standalone node
-        closes them first, as nobody else serves its clients during its stop.
+        closes them first, as nobody else serves its clients during its stop. A port that is quiet
+        closes them at once.
 
         If the wait is cancelled, so are the handlers, which then respond with an error.
         """
@@ -155,24 +161,45 @@ class Server:
             if not in_cluster:
                 self._end_idle()
             with trio.move_on_at(self._drained_s + (_POOL_S if in_cluster else _LAST_IDLE_S)):
-                while self._kept and trio.current_time() < self._last_told_s + _LAST_IDLE_S:
-                    with trio.move_on_at(self._last_told_s + _LAST_IDLE_S):
-                        await self._one_ended.wait()
+                await self._wait_for_kept(in_cluster=in_cluster)
             self._end_idle()
             for accepting, closed in self._accepting.items():
                 accepting.cancel()
                 await closed.wait()
             self._port.closed.set()
-            # One that is silent before its handshake, or sends a refused body, gets no longer.
-            with trio.move_on_after(_LAST_IDLE_S):
-                while self._connections:
-                    await self._one_ended.wait()
-            while not all(connection.is_dropping for connection in self._served):
-                with trio.move_on_after(_LAST_IDLE_S):
-                    await self._one_ended.wait()
+            for connection in self._served:
+                connection.end_if_idle()
+            await self._wait_for_requests()
         finally:
             for connection in self._served:
                 connection.scope.cancel()
+
+    async def _wait_for_kept(self, *, in_cluster: bool) -> None:
+        """Wait for as long as clients are likely to use the connections that they have kept."""
+        while self._kept:
+            quiet_s = self._port.traffic.quiet_s(in_cluster=in_cluster)
+            if in_cluster and self._is_shared:
+                quiet_s = inf  # A proxy's busy connections may all be with the other processes.
+            until_s = min(quiet_s, self._last_told_s + _LAST_IDLE_S)
+            if trio.current_time() >= until_s:
+                return
+            with trio.move_on_at(until_s):
+                await self._one_ended.wait()
+
+    async def _wait_for_requests(self) -> None:
+        """Wait for the connections of a closed port, and end the transfers that have stalled."""
+        # One that is silent before its handshake, or sends a refused body, gets no longer.
+        until_s = trio.current_time() + _LAST_IDLE_S
+
+        def is_done() -> bool:
+            is_late = trio.current_time() >= until_s
+            return (is_late or not self._connections) and all(c.is_dropping for c in self._served)
+
+        while not is_done():
+            self._port.traffic.end_stalled()
+            with trio.move_on_after(CHECK_S):
+                while not is_done():
+                    await self._one_ended.wait()
 
     async def _accept(self, listener: StreamListener, nursery: trio.Nursery) -> None:
         #: The connections that wait at the gate.

@@ -27,6 +27,8 @@ from chronosdb.node.runtime.resources import open_files
 _READ_BYTES = 64 * 1024
 #: tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv in Linux's `struct tcp_info`.
 _TCP_INFO = struct.Struct("=2xBB52xI")
+#: tcpi_bytes_acked and tcpi_bytes_received in the same.
+_TCP_BYTES = struct.Struct("=120xQQ")
 _TCP_INFO_OPTION: int | None = getattr(socket, "TCP_INFO", None)
 _RECENT_ACK_MS = 500
 _ACCEPT_BATCH = 128
@@ -115,6 +117,13 @@ class Stream(trio.abc.HalfCloseableStream):
         This tells a stalled process, whose kernel still answers, from a host that is down.
         """
         return None
+
+    def transferred_bytes(self) -> int:
+        """Return the bytes that have arrived at either side's kernel, or 0 if that is unknown.
+
+        This shows the progress of a slow reader, for which one write can wait for many seconds.
+        """
+        return 0
 
     def certificate_name(self) -> str | None:
         """Return the name in the client's verified TLS certificate, once data has been read."""
@@ -262,6 +271,16 @@ class TcpStream(Stream):
         # The host is up if it has just acknowledged something, or if nothing is being sent again.
         # A receiver whose buffer is full gets probes instead of data, and one may be in flight.
         return bool((not retransmits and probes < 2) or last_ack_ms < _RECENT_ACK_MS)
+
+    @override
+    def transferred_bytes(self) -> int:
+        if _TCP_INFO_OPTION is None:
+            return 0
+        try:
+            info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO_OPTION, _TCP_BYTES.size)
+            return sum(_TCP_BYTES.unpack(info))
+        except (OSError, struct.error):
+            return 0
 
     @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
