@@ -10,6 +10,7 @@ import pytest
 from chronosdb.client import Reject
 from chronosdb.tasks import JobFailed, Tasks, transaction
 from chronosdb.testing import raise_errors
+from tests.testing.marks import needs_time_machine_3
 
 
 async def run_failing(db, error):
@@ -38,6 +39,7 @@ async def test_a_rejection_is_no_error(chronos_broker):
 
 
 @pytest.mark.long
+@needs_time_machine_3
 @pytest.mark.parametrize("wait_for", ["*", ["app.first", "app.second"]])
 def test_advance_waits_for_several_topics(chronos_node, wait_for):
     jobs = Tasks("app")

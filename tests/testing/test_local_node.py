@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 import warnings
-from importlib.metadata import version
 from pathlib import Path
 
 import httpx
@@ -17,12 +16,10 @@ import pytest
 from chronosdb.client import RetryLater, Worker, connect, sync
 from chronosdb.testing import LocalNode
 from tests.support.soak import soak_after
+from tests.testing.marks import needs_time_machine_3
 from tests.tidy.repository import ROOT
 
 DAY_MS = 86_400_000
-needs_time_machine_3 = pytest.mark.skipif(
-    version("time-machine").startswith("2."), reason="it also moves the monotonic clock"
-)
 
 
 def test_events_fire_at_their_own_times_within_one_advance(chronos_node):
