@@ -1,6 +1,7 @@
 """Sessions used directly, as a front end uses them, on a standalone node and in a cluster."""
 
 from array import array
+from unittest.mock import ANY
 
 import pytest
 import trio
@@ -39,7 +40,7 @@ async def check_event_operations(session, partition):
         [0, 1], [False, False], [None, None]
     )
     assert await session.publish(*where, batch("c", "b")) == PublishResult(
-        [2, 1], [False, True], [None, "pending"]
+        [2, 1], [False, True], [None, "pending"], {1: ANY}
     )
     with pytest.raises(Overloaded, match="max_pending"):
         await session.publish(*where, batch("d"))
@@ -89,7 +90,7 @@ async def test_a_forwarded_publish_can_be_retried_after_a_failover(nodes):
     await nodes.wait_for_leaders()
     await trio.sleep(1)
     result = await session.publish("t", 0, batch("a", "b"))
-    assert result == PublishResult([0, 1], [True, False], ["pending", None])
+    assert result == PublishResult([0, 1], [True, False], ["pending", None], {0: ANY})
 
 
 @pytest.mark.long
