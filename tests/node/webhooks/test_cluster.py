@@ -111,6 +111,40 @@ async def test_a_call_is_made_once_although_its_sender_moves(clock):
         assert len(net.receiver.calls) == 6
 
 
+async def begin_calls(nodes, db, net):
+    """Begin six calls that take a second, and return the node that makes them."""
+    net.receiver.respond = after(1)
+    await db.webhooks.create("t", "g", URL)
+    await publish(db, 6)
+    await trio.sleep(0.5)
+    return nodes[(await db.webhooks.get("t", "g")).status.node]
+
+
+async def test_a_stopping_node_keeps_its_acks_for_a_slow_successor(clock):
+    async with hooked_cluster(clock) as (nodes, db, net):
+        sender = await begin_calls(nodes, db, net)
+        for node in nodes.running:
+
+            async def open_slowly(partition, opened=node.mode.replica_manager.on_opened):
+                await trio.sleep(3)
+                await opened(partition)
+
+            node.mode.replica_manager.on_opened = open_slowly
+        await sender.stop()
+        await trio.sleep(60)
+        assert len(net.receiver.calls) == 6
+
+
+async def test_acks_do_not_prolong_the_stop_of_a_node_without_a_cluster(clock):
+    async with hooked_cluster(clock) as (nodes, db, net):
+        sender = await begin_calls(nodes, db, net)
+        for node in nodes.running:
+            if node is not sender:
+                await node.kill()
+        with trio.fail_after(4):
+            await sender.stop()
+
+
 async def test_webhooks_wait_for_the_upgrade(clock):
     async with hooked_cluster(clock, level=1) as (_, db, _):
         with pytest.raises(Conflict, match="upgrade"):

@@ -94,6 +94,10 @@ class Targets:
         info = self._metadata.view.topics.get(topic)
         return "" if info is None else next(filter(None, info.leaders), "")
 
+    def has_cluster(self) -> bool:
+        """Tell whether this node belongs to a cluster that can elect leaders."""
+        return self._fanout.has_peers and self._may_lead()
+
     def goes_on(self, key: Key) -> bool:
         """Tell whether a webhook still exists, and is not blocked on this node."""
         target = self.local().get(key)

@@ -13,7 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Lease, Pull
-from chronosdb.node.api.service import Session
+from chronosdb.node.api.service import Service
 from chronosdb.node.api.webhooks.targets import GONE_REASON, Target
 from chronosdb.node.frontends.webhooks import pace
 from chronosdb.node.frontends.webhooks.attempt_rules import SHORT_TIMEOUTS, Finding
@@ -31,6 +31,7 @@ from chronosdb.node.frontends.webhooks.statuses import UNAVAILABLE, Result, is_t
 from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.life_cycle import FAILOVER_WAIT_S
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.limits import MAX_REASON_CHARS
@@ -43,7 +44,7 @@ _UNSETTLED_MAX: Final = 2 * MAX_PULL_EVENTS
 #: When a call ends, the responses that have already arrived get this many passes of the scheduler.
 #: Their successors then share one pull, and later one commit of their acks.
 _GATHER_PASSES: Final = 2
-#: A stopping sender waits this long for a pull, and for the acks of its last calls.
+#: A stopping sender waits this long for a pull, and at least that long for its last acks.
 _PULL_GRACE_S: Final = 0.25
 _ACK_GRACE_S: Final = 1.0
 #: The time after which a 410 is tried again if the group could not be paused.
@@ -84,14 +85,15 @@ class WebhookSender:
     """Delivers one group's events to its endpoint, as an ordinary pulling member."""
 
     def __init__(
-        self, target: Target, session: Session, dialer: Dialer, memory: CallMemory, env: Environment
+        self, target: Target, service: Service, dialer: Dialer, memory: CallMemory, env: Environment
     ) -> None:
         #: The finished calls by outcome.
         self.calls = Counter(delivered=0, rejected=0, unavailable=0)
         self.in_flight = 0
         self.target = target
         self._name = f"{target.topic}/{target.group}"
-        self._session = session
+        self._session = service.webhook_session()
+        self._targets = service.webhook_targets
         self._connections = Connections(dialer, self._name)
         self._may_check = dialer.may_check
         self._has_reported_checks = False
@@ -169,12 +171,21 @@ class WebhookSender:
                     async with trio.open_nursery() as calls:
                         with self._pulling, closing(Callers(calls, self._deliver)) as callers:
                             await self._pull(request, callers)
-                with trio.move_on_after(_ACK_GRACE_S):
-                    while self._leases.unsettled:
-                        await self._changed.wait()
+                await self._wait_for_acks()
                 settling.cancel_scope.cancel()
         finally:
             await self._connections.close_idle(0)
+
+    async def _wait_for_acks(self) -> None:
+        """Wait for the last acks. In a working cluster, their partitions may be changing leaders."""
+        until_s = trio.current_time() + FAILOVER_WAIT_S
+        while self._leases.unsettled:
+            with trio.move_on_after(_ACK_GRACE_S):
+                while self._leases.unsettled:
+                    await self._changed.wait()
+            is_late = trio.current_time() >= min(until_s, self._calling.deadline)
+            if is_late or not self._targets.has_cluster():
+                return
 
     async def _watch_backlog(self) -> None:
         """End a problem when no event is left whose success could end it."""

@@ -108,10 +108,10 @@ class Senders:
                 self._senders[key].update(target)
 
     def _add(self, key: Key, target: Target) -> WebhookSender:
-        session = self._service.webhook_session()
-        self._senders[key] = WebhookSender(target, session, self._dialer, self._memory, self._env)
-        self._running[self._senders[key]] = None
-        return self._senders[key]
+        sender = WebhookSender(target, self._service, self._dialer, self._memory, self._env)
+        self._senders[key] = sender
+        self._running[sender] = None
+        return sender
 
     async def _run_sender(self, key: Key, sender: WebhookSender) -> None:
         while True:
