@@ -94,6 +94,16 @@ async def test_no_request_waits_for_a_node_without_a_majority(clock, monkeypatch
         await machine.stop()
 
 
+async def test_a_node_without_a_majority_says_why_it_refuses(clock):
+    async with cluster(clock) as nodes:
+        machine = nodes.any
+        await nodes.stop()
+        machine.launch()
+        await trio.sleep(0.5)
+        assert "cannot reach enough" in (await status_of(machine, "/v1/topics"))[1]
+        await machine.stop()
+
+
 async def test_a_stop_refuses_a_request_that_waits_for_the_start(clock, monkeypatch):
     async def stop_later():
         await trio.sleep(1)

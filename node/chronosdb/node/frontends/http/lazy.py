@@ -41,7 +41,14 @@ class LazyApplication:
 
 
 async def wait_for_start(life: LifeCycle, exchange: Exchange) -> None:
-    """Hold a request while its node is starting. Raise Disconnected if the client leaves."""
+    """Hold a request while its node is starting. Raise Disconnected if the client leaves.
+
+    Raises:
+        HttpError: the start is held up by other nodes.
+    """
     await life.wait_for_start()
     if exchange.is_abandoned:  # It may have sent the request to another node since.
         raise Disconnected
+    if life.stage is Stage.STARTING and life.lacks_majority:
+        problem = "the node is still starting, and cannot reach enough of its cluster's nodes"
+        raise HttpError(503, "overloaded", f"{problem}; start them, or try another node")
