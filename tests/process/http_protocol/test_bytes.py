@@ -31,13 +31,20 @@ def comparable(outcome):
         if reply.headers.get(b"content-type", b"").startswith(b"text/plain"):
             reply.headers.pop(b"content-length", None)
             reply.headers.pop(b"transfer-encoding", None)
-    return [without_missing_topic(reply) for reply in outcome[0]], outcome[1]
+    return [without_additions(reply) for reply in outcome[0]], outcome[1]
 
 
-def without_missing_topic(reply):
-    """Leave out the detail that names a missing topic, which 0.10.0 lacked."""
-    body = re.sub(rb'("details":\{)"topic":"\w+",?', rb"\1", reply.body)
-    if reply.status != 404 or body == reply.body:
+#: By status, the fields that 0.10.0 lacked: a duplicate's age, and the name of a missing topic.
+ADDITIONS = {
+    200: rb'("duplicate":true,[^{}]*),"age_ms":\d+',
+    404: rb'("details":\{)"topic":"\w+",?',
+}
+
+
+def without_additions(reply):
+    pattern = ADDITIONS.get(reply.status)
+    body = re.sub(pattern, rb"\1", reply.body) if pattern else reply.body
+    if body == reply.body:
         return reply
     length = int(reply.headers[b"content-length"]) - len(reply.body) + len(body)
     return reply._replace(headers=reply.headers | {b"content-length": b"%d" % length}, body=body)
