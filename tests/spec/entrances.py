@@ -195,6 +195,8 @@ class Http:
 
     def __init__(self, world):
         self._world = world
+        #: The `age_ms` in the answer to the last publish.
+        self.age_ms = None
 
     async def send(self, method, path, query=None, body=None, *, may_fail=()):
         """Return the status and the body of a response that succeeds, or fails as expected."""
@@ -211,6 +213,7 @@ class Http:
         status, done = await self.send("POST", "/events", query, body, may_fail={400, 409})
         if status >= 400:
             return "conflict" if status == 409 else "invalid"
+        self.age_ms = done.get("age_ms")
         return f"duplicate {done['state']}" if done["duplicate"] else "stored"
 
     async def publish_refused(self):

@@ -331,6 +331,10 @@ class Model:
         self._store(content, partition)
         return "stored"
 
+    def age(self, content):
+        """Return the hours since a duplicate's original was stored."""
+        return self.now - self.holder(self.home(content.id, content.key), content.id).published
+
     def produce(self, content, partition, knows_count=False):
         """Publish a Kafka producer's record. After a split, it may be stored in another partition."""
         if not self._former_counts:

@@ -166,8 +166,11 @@ class Rules:
             answer = model.produce(content, partition, kafka.knows_count)
             expect("Kafka publish", accepted, answer != "conflict")
         else:
-            answer = await self._via(via).publish(effect)
+            entrance = self._via(via)
+            answer = await entrance.publish(effect)
             expect(effect.verb, answer, getattr(model, effect.verb)(content))
+            if via == "http" and effect.verb == "publish" and answer.startswith("duplicate"):
+                expect("hours of age_ms", round(entrance.age_ms / HOUR_MS), model.age(content))
 
     async def late_burst(self, calls, hours):
         """Make some calls for one id and key in a transaction, and commit it hours later."""
