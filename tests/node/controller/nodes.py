@@ -97,6 +97,7 @@ class Controlled(Machine):
         calls = cluster.calls
         controller = Controller(env, self.name, metadata, calls, OPTIONS)
         controller.use_replicas(self.replica_manager)
+        controller.reaches = cluster.peers.is_up
         controller.hears = cluster.peers.is_heard
         calls.serve("fence", self.replica_manager.serve_fence)
         calls.serve("handover", self.replica_manager.serve_handover)

@@ -6,6 +6,7 @@ import trio
 from tests.node.health.support import problems
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
 
@@ -76,6 +77,31 @@ async def test_a_leader_that_reaches_only_the_controller_gives_way(clock):
         with trio.fail_after(6):
             await db.publish("t", b"small")
         nodes.hosts.heal()
+
+
+@pytest.mark.parametrize(("fault", "elections"), [("refused", 0), ("silent", 1)])
+async def test_a_return_to_a_node_that_the_controller_cannot_reach_is_not_repeated(
+    nodes, fault, elections
+):
+    [first] = (await nodes.topic(partitions=1)).leaders
+    await nodes[first].kill()
+    [leader] = (await nodes.wait_for_leaders()).leaders
+    [controller] = set(others_than(nodes, first)) - {leader}
+    await nodes[leader].mode.metadata.transfer(controller)
+    await nodes[first].start()
+    active = nodes[controller].mode.controller
+    # The fault begins just before the return is due.
+    settled_s = active._options.settled_ms / 1000
+    await until(lambda: active.settled_s(first) > settled_s - 0.2, 30)
+    [epoch] = nodes[controller].view.topics["t"].epochs
+    if fault == "refused":
+        nodes.hosts.reject(controller, first)
+    else:
+        nodes.hosts.cut(controller, first)
+    await trio.sleep(4)
+    assert nodes[controller].view.topics["t"].epochs[0] - epoch <= elections
+    nodes.hosts.heal()
+    await until(lambda: nodes[controller].view.topics["t"].leaders == (first,), 30)
 
 
 async def test_a_forwarded_publish_does_not_time_out_while_its_bytes_flow(nodes):

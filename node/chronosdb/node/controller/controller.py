@@ -117,9 +117,8 @@ class Controller:
         self._old_leases = OldLeases(options.lease_s, trio.current_time())
         #: When each node's disk last recovered, or the node last looked crashed.
         self._recovered_s: dict[str, float] = {}
-        # Late binding: `reaches` is assigned after construction.
-        self.elections = Elections(me, metadata, calls, lambda node: self.reaches(node))  # noqa: PLW0108
-        self._transfers = LeadershipTransfers(me, calls)
+        self.elections = Elections(me, metadata, calls, self._reaches)
+        self._transfers = LeadershipTransfers(me, calls, self._reaches)
         self._reassigner = Reassigner(
             me, metadata=metadata, controller=self, transfers=self._transfers, options=options
         )
@@ -144,6 +143,10 @@ class Controller:
         #: The start time of each partition's last election, if recent or unresolved.
         self._held_s: dict[Key, float] = {}
         calls.serve_without_task("heartbeat", self._serve_heartbeat)
+
+    def _reaches(self, node: str) -> bool:
+        """Call `reaches`, which is assigned after construction."""
+        return self.reaches(node)
 
     def use_replicas(self, replicas: LocalReplicas) -> None:
         """Keep references to this node's replica operations, so that calling them needs no RPC.

@@ -252,20 +252,30 @@ class Elections:
 class LeadershipTransfers:
     """Asks live leaders to prepare a leadership transfer."""
 
-    def __init__(self, me: str, calls: RpcEndpoint) -> None:
+    def __init__(self, me: str, calls: RpcEndpoint, reaches: Callable[[str], bool]) -> None:
         self._me = me
         self._calls = calls
+        self._reaches = reaches
         #: Handles requests addressed to this node.
         self.here: Callable[[TransferRequest], Awaitable[bool]] | None = None
         #: The time of the last failed transfer, by partition and target.
         self._failed_s: dict[Key, dict[str, float]] = {}
 
     def is_backing_off(self, leadership: PartitionLeadership) -> bool:
-        """Return whether a leadership transfer must wait because a recent attempt failed."""
+        """Return whether a leadership transfer must wait, because it has failed or would fail.
+
+        A node that the controller cannot reach would not get the election's request.
+        """
+        if leadership.wanted != self._me and not self._reaches(leadership.wanted):
+            return True
         failed_s = self._failed_s.get(leadership.key, {})
         again_s = failed_s.get(leadership.wanted, -inf) + _PAUSE_S
         next_s = max(failed_s.values(), default=-inf) + _NEXT_S
         return trio.current_time() < max(again_s, next_s)
+
+    def note_failure(self, leadership: PartitionLeadership) -> None:
+        """Note that a transfer has failed, which delays the next attempt."""
+        self._failed_s.setdefault(leadership.key, {})[leadership.wanted] = trio.current_time()
 
     async def prepare(
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
@@ -301,7 +311,7 @@ class LeadershipTransfers:
         if caught_up:
             ready.append(leadership)
         else:
-            self._failed_s.setdefault(leadership.key, {})[leadership.wanted] = trio.current_time()
+            self.note_failure(leadership)
 
     async def _request(self, leadership: PartitionLeadership, force: bool) -> bool:
         request = TransferRequest(*leadership.key, leadership.epoch, leadership.wanted, force)

@@ -121,10 +121,23 @@ class Reassigner:
         ready = await self._transfers.prepare(leaderships, eligibility)
         if ready:
             await self._controller.elections.elect(ready, eligibility)
+            self._note_reelected(ready, eligibility)
         self._was_slow = bool(urgent) and trio.current_time() > began_s + _SLOW_ROUND_S
         if not (moves or placements or steps.changes or leaderships):
             self._seen = inputs
         return has_more and bool(ready) and self._metadata.view is not view
+
+    def _note_reelected(
+        self, transfers: Sequence[PartitionLeadership], eligibility: LeaderEligibility
+    ) -> None:
+        """Delay the transfers whose election kept a healthy leader. Each attempt interrupts it."""
+        topics = self._metadata.view.topics
+        for one in transfers:
+            topic = topics.get(one.topic)
+            if topic is None or topic.id != one.topic_id:
+                continue
+            if topic.leaders[one.partition] == one.leader and one.leader in eligibility.preferred:
+                self._transfers.note_failure(one)
 
     def _round_size(
         self,
