@@ -243,7 +243,7 @@ async def stored(site: Site, given: Facts) -> Facts:
                 found[f"{name} by {by}"] = events if by in {"offset", "fired"} else ids
             found[f"{name} pending"] = await listed(db.pending(name))
             found[f"{name} count"] = await db.count_pending(name)
-            found[f"{name} groups"] = groups = await db.groups(name)
+            found[f"{name} groups"] = groups = await _groups(db, name)
             # When a group passes the positions that a split has moved away is not promised.
             for group in () if name in given.get("splits", ()) else groups:
                 found[f"{name} group {group.name}"] = (await db.group(name, group.name)).partitions
@@ -254,6 +254,15 @@ async def stored(site: Site, given: Facts) -> Facts:
         else:
             found |= await _stored_in_full(db, site, given, found)
         return {question: _plain(answer) for question, answer in found.items()}
+
+
+async def _groups(db: Client, topic: str) -> list[Any]:
+    """Ask until all partitions answer. A lag leaves out those that are changing their leaders."""
+    groups = await db.groups(topic)
+    while any(group.unknown for group in groups):
+        await asyncio.sleep(0.05)
+        groups = await db.groups(topic)
+    return groups
 
 
 async def _stored_in_full(db: Client, site: Site, given: Facts, read: Facts) -> Facts:
