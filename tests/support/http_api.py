@@ -15,9 +15,11 @@ from tests.support.in_process import broker
 class Api:
     """Sends each request to the next of the given machines, as a load balancer would."""
 
-    def __init__(self, *machines, token=None):
+    def __init__(self, *machines, token=None, prefer=None):
         self._machines = cycle(machines)
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
+        if prefer:
+            self._headers["prefer"] = prefer
 
     async def send(self, method, path, **options):
         transport = MemoryTransport(next(self._machines).node.http)

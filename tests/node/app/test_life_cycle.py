@@ -24,6 +24,10 @@ def first(world):
     return getattr(world, "any", world)
 
 
+def patient(machine):
+    return Api(machine, prefer="wait=30")
+
+
 async def status_of(machine, path):
     response = await Api(machine).send("GET", f"http://localhost{path}")
     return response.status_code, response.text
@@ -53,7 +57,43 @@ async def test_a_request_waits_for_a_starting_node_and_a_probe_does_not(clock, s
         began_s = trio.current_time()
         assert await status_of(machine, "/ready") == (503, "STARTING")
         assert trio.current_time() == began_s
+        await patient(machine).post("/topics/t/events", payload="x")
+
+
+@everywhere
+async def test_a_request_waits_for_a_quick_start_unasked(clock, start):
+    async with start(clock) as (_, world):
+        machine = first(world)
+        await machine.stop()
+        machine.threads.delay_s = lambda: 0.01
+        machine.launch()
+        await trio.sleep(0.05)
+        assert await status_of(machine, "/ready") == (503, "STARTING")
         await Api(machine).post("/topics/t/events", payload="x")
+
+
+@pytest.mark.parametrize(
+    ("prefer", "waits_s"),
+    [
+        (None, 1),
+        ("wait=0", 0),
+        ("wait=7", 7),
+        ('respond-async, Wait = "5"; x=y, wait=9', 5),
+        ("wait=" + "9" * 5000, 30),
+        ("wait=-3", 1),
+        ("wait=2.5", 1),
+        ("await=9", 1),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+async def test_a_request_waits_for_a_slow_start_as_long_as_it_prefers(clock, prefer, waits_s):
+    async with standalone_api(clock) as (_, node):
+        await launch_slowly(node)
+        node.threads.delay_s = lambda: 40
+        assert await time_to_refuse(node, prefer) == pytest.approx(waits_s)
+        node.threads.delay_s = lambda: 0
+        await trio.sleep(40)
+        await node.settled()
 
 
 async def test_a_request_whose_client_left_during_the_start_is_not_stored(clock):
@@ -75,9 +115,10 @@ def delay_dials(monkeypatch, delay_s):
     monkeypatch.setattr(Link, "_dial", dial_late)
 
 
-async def time_to_refuse(machine):
+async def time_to_refuse(machine, prefer="wait=30"):
     began_s = trio.current_time()
-    assert (await Api(machine).post("/topics/t/events", 503, payload="x"))["retryable"]
+    problem = await Api(machine, prefer=prefer).post("/topics/t/events", 503, payload="x")
+    assert problem["retryable"]
     return trio.current_time() - began_s
 
 
@@ -125,7 +166,7 @@ async def test_a_request_waits_for_a_node_whose_majority_answers_late(clock, mon
         await other.stop()
         delay_dials(monkeypatch, 0.75)
         machine.launch()
-        await Api(machine).get("/topics")
+        await patient(machine).get("/topics")
         await machine.settled()
 
 
@@ -138,7 +179,7 @@ async def test_requests_wait_again_once_a_majority_has_returned(clock):
         other.launch()
         await trio.sleep(0.11)
         assert await status_of(machine, "/ready") == (503, "STARTING")
-        await Api(machine).get("/topics")
+        await patient(machine).get("/topics")
         await machine.settled()
         await other.settled()
 

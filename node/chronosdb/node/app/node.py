@@ -253,7 +253,6 @@ class Node:
                         )
                     self.mode = mode
                     await nursery.start(mode.run)
-                    self.life.is_opening = True
                     await self._serve(identity, mode, opener, task_status)
                     nursery.cancel_scope.cancel()
         finally:

@@ -95,7 +95,6 @@ class Supervisor:
         disk.mkdir(config.data_dir)
         with self._locked_directory() as identity:
             pages = self._endpoints()
-            self._life.is_opening = True
             async with trio.open_nursery() as nursery:
                 in_cluster = bool(identity.machine)
                 shut_down = partial(self._shut_down_on_stop, in_cluster=in_cluster)

@@ -5,9 +5,10 @@ It is the same for a standalone node, a cluster's node, a worker process and its
 ========  ==========================================  ===========================================
 Stage     Requests                                    `/ready`
 ========  ==========================================  ===========================================
-STARTING  Wait: over HTTP in `wait_for_start`, and    503
-          otherwise in the listener's backlog. A
-          node without a majority refuses them
+STARTING  Wait: over HTTP in `wait_for_start`, for    503
+          as long as they allow, and otherwise in
+          the listener's backlog. A node without a
+          majority refuses them
 SERVING   Are served                                  200, once every stored partition is open
 DRAINING  Are served, but a pull leases nothing and   503
           a long poll ends. HTTP responses close
@@ -38,10 +39,8 @@ import trio
 
 from chronosdb.node.runtime.reachability import Reachability
 
-#: How long a request waits for a failover, or for a starting node's metadata.
+#: How long a request waits for a failover.
 FAILOVER_WAIT_S: Final = 10.0
-#: How long it waits for a node that has only its own work left.
-_OPENING_WAIT_S: Final = 30.0
 #: As many as the HTTP API serves at a time.
 _WAITING_MAX: Final = 4096
 
@@ -69,8 +68,6 @@ class LifeCycle:
 
     def __init__(self) -> None:
         self.stage = Stage.STARTING
-        #: Whether a start has only its own work left, such as opening partitions.
-        self.is_opening = False
         #: Whether a start has found that it cannot reach a majority of the voters.
         self.lacks_majority = False
         #: Called with each new value of `lacks_majority`.
@@ -130,17 +127,13 @@ class LifeCycle:
         """Return the time of a deadline on trio's clock; infinity before a stop."""
         return self._stop_began_s + deadline.value * self._stop_timeout_s
 
-    async def wait_for_start(self) -> None:
-        """Hold a request while the process is starting and on its way, but not for long."""
+    async def wait_for_start(self, timeout_s: float) -> None:
+        """Hold a request while the process is starting and on its way, for at most `timeout_s`."""
         if self.stage is Stage.STARTING and self._waiting < _WAITING_MAX:
-            decided = self._decided
             self._waiting += 1
             try:
-                with trio.move_on_after(FAILOVER_WAIT_S):
-                    await decided.wait()
-                with trio.move_on_after(_OPENING_WAIT_S - FAILOVER_WAIT_S):
-                    if self.is_opening:
-                        await decided.wait()
+                with trio.move_on_after(timeout_s):
+                    await self._decided.wait()
             finally:
                 self._waiting -= 1
 

@@ -11,6 +11,7 @@ import jobs
 HEADERS = {"content-type": "application/json"}
 if jobs.CREDENTIALS:
     HEADERS["authorization"] = f"Bearer {jobs.SETTINGS['token']}"
+PROXIES = {"nginx", "haproxy"}
 TRUST = ssl.create_default_context(cafile=jobs.SETTINGS["ca"]) if jobs.CREDENTIALS else None
 
 
@@ -21,6 +22,8 @@ class Caller:
         self._name = name
         self._urls = [urlsplit(url) for url in jobs.SETTINGS["routes"][route]]
         self._keeps_connection = keeps_connection
+        # The manual's proxies add this header. Without one, it asks the caller to do so.
+        self._headers = HEADERS | ({} if route in PROXIES else {"prefer": "wait=30"})
         self._connection = None
         self._prefix = ""
 
@@ -47,7 +50,7 @@ class Caller:
     def _exchange(self, path, body):
         if not self._is_open():
             self._connect()
-        self._connection.request("POST", f"{self._prefix}/api/v1{path}", body, HEADERS)
+        self._connection.request("POST", f"{self._prefix}/api/v1{path}", body, self._headers)
         response = self._connection.getresponse()
         return response.status, response.read()
 

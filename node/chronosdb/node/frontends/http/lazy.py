@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
+from typing import Final
 
 from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.http.exchange import App, Disconnected, Exchange
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.life_cycle import LifeCycle, Stage
+
+#: How long a request waits for a start, unless it has a preference. Its caller may have a short
+#: timeout, and count on a 503 to try another node. A change of leader can take as long.
+_START_WAIT_S: Final = 1.0
+#: The limit for any request's processing.
+_START_WAIT_MAX_S: Final = 30.0
+#: The preference `wait` of RFC 7240, section 4.3.
+_PREFERRED_WAIT: Final = re.compile(
+    r'(?:^|,)\s*wait\s*=\s*"?([0-9]+)"?\s*(?:[;,]|$)', re.IGNORECASE
+)
 
 
 class LazyApplication:
@@ -46,7 +58,9 @@ async def wait_for_start(life: LifeCycle, exchange: Exchange) -> None:
     Raises:
         HttpError: the start is held up by other nodes.
     """
-    await life.wait_for_start()
+    preferred = _PREFERRED_WAIT.search(exchange.header(b"prefer"))
+    wait_s = min(float(preferred[1]), _START_WAIT_MAX_S) if preferred else _START_WAIT_S
+    await life.wait_for_start(wait_s)
     if exchange.is_abandoned:  # It may have sent the request to another node since.
         raise Disconnected
     if life.stage is Stage.STARTING and life.lacks_majority:
