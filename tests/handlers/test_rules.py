@@ -756,6 +756,15 @@ def test_only_a_lost_workers_buffer_may_be_reported(name, was_killed, is_broken)
     assert ("reported_repeats_are_real" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("published_s", "is_broken"), [(0.51, False), (0.6, True)])
+def test_a_job_may_reach_a_killed_worker_only_before_the_node_can_know(published_s, is_broken):
+    reasons = [_reported("worker_lost")]
+    program, history = case([(A, 2, 1)], kind="celery", workers=2, reasons=reasons)
+    vars(history.lives[0]).update(left_s=0.5, was_killed=True)
+    history.publishes[A].called_s = published_s
+    assert ("reported_repeats_are_real" in broken(program, history)) == is_broken
+
+
 def test_a_story_must_have_the_result_of_a_commit():
     program, history = case([(A, 0)], **_story(A, "succeeded"))
     history.calls[0].has_committed = True

@@ -67,8 +67,10 @@ def _may_seem_started(view, job, line):
     span = view.history.publishes[job].called_s, line.at_s
     if line.name == "reset":
         return overlap(view.resets, *span)
+    # A node goes on delivering to a killed worker until its connection has closed.
+    since_s = span[0] - view.around.transit_s
     is_lost = any(
-        (life.was_killed and span[0] <= life.left_s <= span[1]) or overlap(life.stalls, *span)
+        (life.was_killed and since_s <= life.left_s <= span[1]) or overlap(life.stalls, *span)
         for life in view.lives
     )
     is_unsettled = overlap([*view.around.unsettled, *view.around.splits], *span)
