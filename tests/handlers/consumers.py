@@ -446,10 +446,11 @@ class PullProcess(InProcess):
         while True:
             turn = self._turn
             number = turn % len(stage.machines)
+            machine = stage.machines[number]  # A restore can shorten the list meanwhile.
             self._turn_to(number)
             with trio.move_on_after(within_s) as scope, suppress(OSError):
                 await trio.sleep(self._world.program.latency_s)
-                response = await stage.machines[number].post(path, fields)
+                response = await machine.post(path, fields)
                 # After a freeze, a response can be read past its deadline, and its leases be over.
                 if response.status_code < 500 and trio.current_time() < scope.deadline:
                     assert response.status_code in {200, 204, 409}, response.text
