@@ -114,18 +114,21 @@ async def _check_erasures(world):
         world.report("erasures_end", "an erasure is not done")
         return
     if world.program.queue == "django":
-        await _delete_results(world, erased[0])
+        # The transaction that has committed a result keeps a copy of it in the queue's log.
+        started = {one.job for one in world.history.calls}
+        erased = [job for job in erased if job not in started]
+        await _delete_results(world, erased[:1])
     for machine in world.stage.machines:
         if left := [job.name for job in erased[:: 1 + len(erased) // 5] if machine.copies(job)]:
             world.report("erasures_leave_nothing", f"{machine.name} still has {left}")
 
 
-async def _delete_results(world, job):
+async def _delete_results(world, jobs):
     """Delete the topic of Django's results, which holds a task's arguments and is not erased."""
     with suppress(NotFound):
         await world.insist(world.db.delete_topic, "django_results")
     with trio.move_on_after(_DELETE_S):
-        while any(machine.copies(job) for machine in world.stage.machines):  # noqa: ASYNC110
+        while any(one.copies(job) for one in world.stage.machines for job in jobs):  # noqa: ASYNC110
             await trio.sleep(0.5)
 
 
