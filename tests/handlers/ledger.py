@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from math import inf
 
-from tests.handlers.programs import TIMER_S
+from tests.handlers.programs import RECOVERY_S, TIMER_S
 
 
 class Ledger:
@@ -59,10 +59,14 @@ class Ledger:
         """Tell whether a job's payload may rightly be in the topic more than once.
 
         Undoing a cancel stores an event anew, and so does a revocation. A Celery worker that stops
-        sends again what it has acked and not started.
+        sends again what it has acked and not started. So does one that reconnects after a restore.
         """
         has_left = any(one.left_s < self._history.end_s for one in self._celery_lives)
-        return has_left or bool(self.possible_changes(job, inf, "undo", "revoke"))
+        called_s = self._history.publishes[job].called_s
+        may_reconnect = bool(self._celery_lives) and any(
+            called_s <= end_s + RECOVERY_S for *_, end_s in self._history.restores
+        )
+        return has_left or may_reconnect or bool(self.possible_changes(job, inf, "undo", "revoke"))
 
     def lost_by_kills(self, group):
         """Return how many jobs may have been acked, and then lost by a kill before they started."""

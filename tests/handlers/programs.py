@@ -15,6 +15,8 @@ TOPICS = {
 }
 #: A timer is due after this time, when every program has ended.
 TIMER_S = 3000
+#: After a machine has failed or returned: the failover, the grace period, and the clients' backoff.
+RECOVERY_S = 15.0
 #: The consumers that run in `Worker`, in the generator's own process.
 WORKERS = ("async", "def")
 #: The consumers that use HTTP, and so have no connection that could tell of their death.

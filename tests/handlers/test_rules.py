@@ -765,6 +765,17 @@ def test_a_job_may_reach_a_killed_worker_only_before_the_node_can_know(published
     assert ("reported_repeats_are_real" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(
+    ("kind", "published_s", "is_broken"),
+    [("celery", 8, False), ("celery", 30, True), ("async", 8, True)],
+)
+def test_only_celery_may_store_a_job_again_after_a_restore(kind, published_s, is_broken):
+    twice = reading("replay", [A.name, A.name])
+    program, history = case([(A, published_s)], kind=kind, restores=[[1, 5, 6]], **twice)
+    vars(history.publishes[A]).update(called_s=published_s, acked_s=published_s)
+    assert ("replays_are_exact" in broken(program, history)) == is_broken
+
+
 def test_a_story_must_have_the_result_of_a_commit():
     program, history = case([(A, 0)], **_story(A, "succeeded"))
     history.calls[0].has_committed = True

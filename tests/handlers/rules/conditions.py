@@ -9,11 +9,9 @@ from math import inf, prod
 
 from tests.handlers.ledger import Ledger
 from tests.handlers.periods import at_least, overlap, union, widened
-from tests.handlers.programs import OVER_HTTP
+from tests.handlers.programs import OVER_HTTP, RECOVERY_S
 from tests.handlers.steps.growing import POLL_S
 
-#: After a machine has failed or returned: the failover, the grace period, and the clients' backoff.
-RECOVERY_S = 15.0
 #: The same after an orderly change of leader.
 _HANDOVER_S = 8.0
 _MOVES = ("transfer", "drain", "rebalance", "add_machine", "change_workers", "finalize")
