@@ -23,6 +23,8 @@ from tests.support.reasons import parse
 
 A = Job("a.0", "a", 0.2)
 B = Job("a.1", "a", 0.2)
+#: The partition of `A` and `B`, of two.
+_OWN = partition_for(b"a", b"", 2)
 TIMER = Job("t.0", "t", 0.2, after_s=TIMER_S)
 FLOOD = [(Job(f"f.{number}", "f", 0.2), number * 0.2) for number in range(40)]
 
@@ -875,9 +877,8 @@ def waits_on_a_cluster(start_s, leaders, outages=(), *, relays=(), before=(), le
     program, history = case([*before, (B, start_s)], outages=list(outages), **fields)
     for job, publish in history.publishes.items():
         publish.called_s = publish.acked_s = 1 if job is B else 4
-    own = partition_for(b"a", b"", 2)
     terms = [Term(at_s, "" if n is None else f"m{n}", n, 1) for at_s, n in leaders]
-    history.terms = {("t", own): terms, ("t", 1 - own): [Term(0, "m2", 2, 1)]}
+    history.terms = {("t", _OWN): terms, ("t", 1 - _OWN): [Term(0, "m2", 2, 1)]}
     history.lives[-1].left_s = left_s
     history.lives[0].relays = [[number, 0, inf] for number in relays]
     program = replace(program, machines=(1, 1, 1), partitions=2, settings={})
@@ -896,6 +897,7 @@ _FAILS_OVER = [(0, 0), (4, 1)]
         pytest.param(_STAYS, [(0, 1, 3)], 5, id="the leader returns"),
         pytest.param(_STAYS, [(0, 1, 1.5)], 2, id="the leader returns at once"),
         pytest.param(_FAILS_OVER, [(0, 1, 30)], 6, id="the leader is replaced"),
+        pytest.param([(0, 0), (1.02, 1)], [(0, 1, 30)], 2.3, id="the former lease must end"),
         pytest.param([(0, 0), (2, None), (5, 1)], [(0, 1, 30)], 7, id="nobody leads for a while"),
         pytest.param(_STAYS, [(0, 1, 60)], 16, id="no failover comes"),
         pytest.param(_STAYS, [(1, 1, 4), (2, 1, 30)], 7, id="a majority returns"),
@@ -904,6 +906,18 @@ _FAILS_OVER = [(0, 0), (4, 1)]
 def test_an_outage_excuses_only_the_partitions_that_it_stops(leaders, outages, excused_s):
     assert not waits_on_a_cluster(excused_s + 0.9, leaders, outages)
     assert waits_on_a_cluster(excused_s + 1.1, leaders, outages)
+
+
+@pytest.mark.parametrize(("kind", "is_broken"), [("pull", False), ("async", True)])
+def test_only_a_pull_worker_is_busy_until_a_new_leader_takes_its_ack(kind, is_broken):
+    other = next(key for key in "bcde" if partition_for(key.encode(), b"", 2) != _OWN)
+    waiting = Job(f"{other}.1", other, 0.1)
+    program, history = case([(A, 1), (waiting, 2.3)], kind=kind, outages=[(0, 1, 30)])
+    terms = [Term(0, "m0", 0, 1), Term(1.02, "m1", 1, 2)]
+    history.terms = {("t", _OWN): terms, ("t", 1 - _OWN): [Term(0, "m2", 2, 1)]}
+    history.publishes[waiting].due_s = 1
+    program = replace(program, machines=(1, 1, 1), partitions=2, settings={})
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
 @pytest.mark.parametrize(("start_s", "is_broken"), [(2.9, False), (3.1, True)])
@@ -938,6 +952,12 @@ def test_a_failover_is_over_once_its_partition_delivers(key, is_broken):
 def test_only_a_crash_withholds_what_a_pull_may_hold(step, start_s, is_broken):
     fields = {"kind": "pull", "spans": [Span(step, (0,), 1, 30)]}
     assert waits_on_a_cluster(start_s, _FAILS_OVER, [(0, 1, 30)], **fields) == is_broken
+
+
+@pytest.mark.parametrize(("others", "is_broken"), [([(1, 0.5, 30)], False), ([], True)])
+def test_a_stop_without_a_majority_withholds_what_a_pull_may_hold(others, is_broken):
+    fields = {"kind": "pull", "spans": [Span("restart", (0,), 1, 3)]}
+    assert waits_on_a_cluster(9, _STAYS, [(0, 1, 3), *others], **fields) == is_broken
 
 
 @pytest.mark.parametrize(("start_s", "is_broken"), [(4, True), (7.9, False), (8.1, True)])

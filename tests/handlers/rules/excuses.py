@@ -232,6 +232,10 @@ def free_periods(view, life):
         holes += widened(away, BACKOFF_S)
     holes += [_in_vain(view)[life]] if life in _in_vain(view) else []
     holes += _passed_on(view)[life]
+    if life.plan.kind == "pull" and view.history.terms:  # It pulls only after a leader has its ack.
+        for call in own:
+            breaks = failovers(view, call.job, -inf)
+            holes += [(call.end_s, b) for a, b in breaks if a <= call.end_s < b]
     for timeout_s, answers in _timeouts(view):
         until_s = answers[_ANSWERS].end_s if len(answers) > _ANSWERS else inf
         holes += [(max(a, timeout_s), b) for a, b in running if timeout_s < b and a < until_s]

@@ -29,6 +29,8 @@ _REJOIN_S = 1.0
 _STEP_DOWN_S = 0.5
 #: A leader delivers again after this time, if the successor or the controller of a transfer is lost.
 _GIVE_UP_S = 1.25
+#: The successor of a crashed leader delivers once the former's lease has ended, after this time.
+_LEASE_S = 1.3
 
 
 class _Break(NamedTuple):
@@ -81,16 +83,23 @@ def _places(view, key, is_side):
 def _breaks(view, place):
     terms = [pair for role in _roles(view, place) for pair in _terms(view.history, role)]
     relayed = list(_relay_outages(view))
-    faults = [*relayed, *_without_majority(view.history), *view.around.restores]
+    no_majority = _without_majority(view.history)
+    faults = [*relayed, *no_majority, *view.around.restores]
     faults += _broken_transfers(view.history)
     crashes = [*view.around.restores]
+    found = []
     for term, end_s in terms:
         outages = _outages(view.history, term.machine, term.begin_s, end_s)
         faults += outages if term.node else [(term.begin_s, end_s)]
-        crashes += [one for one in outages if not _is_orderly(view.history, term.machine, one)]
+        for down_s, up_s in outages:
+            # Without a majority, a stop hands nothing over.
+            is_alone = overlap(no_majority, down_s, down_s)
+            if is_alone or not _is_orderly(view.history, term.machine, (down_s, up_s)):
+                crashes.append((down_s, up_s))
+                if up_s == end_s:
+                    found.append(_Break(down_s, up_s, down_s + _LEASE_S, None))
     # After a crash of the leader or of its relay, nobody knows which jobs an HTTP client holds.
     unknown = [*crashes, *relayed] if view.group.kinds & set(OVER_HTTP) else []
-    found = []
     for begin_s, end_s in union(faults):
         # A client's pauses double, so none is longer than its attempts have lasted.
         found_s = end_s + min(BACKOFF_S, end_s - begin_s)
