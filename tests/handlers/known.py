@@ -22,6 +22,11 @@ KNOWN: tuple[Known, ...] = (
         ("urgent_events_go_first",),
         ("celery", "only right after a long job"),
     ),
+    Known(  # As in node:146013.
+        "a killed worker's events wait behind the buffer that its only successor has filled",
+        ("no_overtaking",),
+        ("shared", "at a killed worker's only successor"),
+    ),
 )
 
 

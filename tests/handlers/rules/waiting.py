@@ -134,6 +134,10 @@ def _circumstances(view, job, begin_s, end_s):
         yield "expired"
     if sum(life.was_killed and life.left_s < end_s for life in view.lives) > 1:
         yield "after two kills"
+    due_s = view.history.publishes[job].due_s
+    may_be_returned = any(one.was_killed and due_s <= one.left_s <= begin_s for one in view.lives)
+    if may_be_returned and view.members(begin_s) == view.members(end_s) == 1:
+        yield "at a killed worker's only successor"
     if overlap(view.stalls, begin_s, end_s):
         yield "beside a frozen worker"
     yield from view.around.about(job)
