@@ -60,29 +60,17 @@ async def test_a_request_waits_for_a_starting_node_and_a_probe_does_not(clock, s
         await patient(machine).post("/topics/t/events", payload="x")
 
 
-@everywhere
-async def test_a_request_waits_for_a_quick_start_unasked(clock, start):
-    async with start(clock) as (_, world):
-        machine = first(world)
-        await machine.stop()
-        machine.threads.delay_s = lambda: 0.01
-        machine.launch()
-        await trio.sleep(0.05)
-        assert await status_of(machine, "/ready") == (503, "STARTING")
-        await Api(machine).post("/topics/t/events", payload="x")
-
-
 @pytest.mark.parametrize(
     ("prefer", "waits_s"),
     [
-        (None, 1),
+        (None, 0),
         ("wait=0", 0),
         ("wait=7", 7),
         ('respond-async, Wait = "5"; x=y, wait=9', 5),
         ("wait=" + "9" * 5000, 30),
-        ("wait=-3", 1),
-        ("wait=2.5", 1),
-        ("await=9", 1),
+        ("wait=-3", 0),
+        ("wait=2.5", 0),
+        ("await=9", 0),
     ],
     ids=lambda value: str(value)[:20],
 )
@@ -100,7 +88,8 @@ async def test_a_request_whose_client_left_during_the_start_is_not_stored(clock)
     async with standalone_api(clock) as (api, node):
         await launch_slowly(node)
         async with connected(node.node.http) as stream:
-            await send(stream, "events", payload="x", after="1h")
+            head, _, rest = request("events", payload="x", after="1h").partition(b"\r\n")
+            await stream.send_all(head + b"\r\nprefer: wait=30\r\n" + rest)
             await trio.sleep(0.01)
         await node.settled()
         assert await api.pages("/topics/t/events") == []

@@ -12,10 +12,7 @@ from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.life_cycle import LifeCycle, Stage
 
-#: How long a request waits for a start, unless it has a preference. Its caller may have a short
-#: timeout, and count on a 503 to try another node. A change of leader can take as long.
-_START_WAIT_S: Final = 1.0
-#: The limit for any request's processing.
+#: The longest wait for a start, which is the limit for any request's processing.
 _START_WAIT_MAX_S: Final = 30.0
 #: The preference `wait` of RFC 7240, section 4.3.
 _PREFERRED_WAIT: Final = re.compile(
@@ -53,14 +50,14 @@ class LazyApplication:
 
 
 async def wait_for_start(life: LifeCycle, exchange: Exchange) -> None:
-    """Hold a request while its node is starting. Raise Disconnected if the client leaves.
+    """Hold a request for its node's start, if it asks to. Raise Disconnected if the client leaves.
 
     Raises:
         HttpError: the start is held up by other nodes.
     """
     preferred = _PREFERRED_WAIT.search(exchange.header(b"prefer"))
-    wait_s = min(float(preferred[1]), _START_WAIT_MAX_S) if preferred else _START_WAIT_S
-    await life.wait_for_start(wait_s)
+    if preferred:  # Any other caller may count on a prompt 503 to try another node.
+        await life.wait_for_start(min(float(preferred[1]), _START_WAIT_MAX_S))
     if exchange.is_abandoned:  # It may have sent the request to another node since.
         raise Disconnected
     if life.stage is Stage.STARTING and life.lacks_majority:
