@@ -483,6 +483,25 @@ async def test_a_buffered_event_waits_for_http_jobs_only_until_they_are_heard_of
             assert (await events.receive(1)).message_id == "b"
 
 
+@pytest.mark.parametrize("heard_s", [0, GRACE_S + 2])
+@pytest.mark.parametrize("verb", ["ack", "extend"])
+async def test_a_missing_member_is_not_awaited_for_the_lease_of_an_http_job(clock, verb, heard_s):
+    async with standalone(clock, "a", "b") as (node, db):
+        [job] = await pull(api := Api(node))
+        async with (line := Line(node)).consume() as lost:
+            await start(lost)
+            line.block()
+            await node.restart()
+            async with join(db) as events:
+                assert await received(events, heard_s) == []
+                lease = {"lease": 60} if verb == "extend" else {}
+                await api.post(f"{GROUP}/{verb}", 204, receipts=[job["receipt"]], **lease)
+                assert await received(events, max(0, GRACE_S - 1 - heard_s)) == []
+                assert await received(events, 2) == ["b"]
+                # The HTTP job has kept its lease.
+                assert await received(events, 40) == []
+
+
 @pytest.mark.parametrize("restarts", [1, 2])
 async def test_a_backlog_waits_for_no_lease_if_a_restart_follows_a_crash(clock, restarts):
     async with standalone(clock, "a", "b") as (node, _):

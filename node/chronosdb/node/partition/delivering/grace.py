@@ -159,8 +159,8 @@ class Grace:
             # A client that pulls over HTTP need not call again before its lease ends, so wait that
             # long. A split also honours the extensions beyond an ack timeout.
             self._pulled_until_ms = now.to_monotonic(roster.handover.pulled_until_ms)
-            is_split = self._group.borrowed or self._group.saved.lent
-            self._pulled_wait_ms = MAX_EXTEND_MS if is_split else self._queue.policy.ack_timeout_ms
+            timeout_ms = self._queue.policy.ack_timeout_ms
+            self._pulled_wait_ms = MAX_EXTEND_MS if self._is_split() else timeout_ms
         # If the log has forked since, no lease can be resumed.
         self._is_waiting = (
             bool(self._rules.grace_ms) and roster.generation == self._group.generation
@@ -171,6 +171,9 @@ class Grace:
             self._is_withholding = True
             self._queue.withhold(maybe_leased(roster, end), now.wall_ms + _SKEW_MS)
             self._check_deadlines()
+
+    def _is_split(self) -> bool:
+        return bool(self._group.borrowed or self._group.saved.lent)
 
     def _until_ms(self, now_ms: int) -> int:
         """Return when the grace period ends, if it begins now at the latest."""
@@ -283,6 +286,11 @@ class Grace:
         """Stop withholding once no member is awaited, or every event is accounted for."""
         if not self._awaited and not self._is_closed and self._group.borrowed:
             self._group.borrowed.end_unreported()
+        is_prolonged = self._pulled_wait_ms and not self._is_closed
+        if is_prolonged and not (self._is_split() or self._may_be_pulled()):
+            # The members that may still hold events can report, so they get only the usual time.
+            self._pulled_wait_ms = 0
+            self._host.agenda.soon(self._check_deadlines)
         if self._is_withholding and not self._may_be_held():
             self._is_withholding = False
             self._queue.end_withholding()
@@ -290,11 +298,17 @@ class Grace:
 
     def _may_be_held(self) -> bool:
         """Tell whether an awaited member may hold any withheld event."""
-        withheld = self._queue.withheld
         # HTTP clients never report, so what other members had buffered must not wait for that.
         if self._pulled is not None and self._awaited == {PULLERS}:
-            return any(withheld.overlaps(*run) for run in self._pulled)
-        return bool(self._awaited and withheld)
+            return self._may_be_pulled()
+        return bool(self._awaited and self._queue.withheld)
+
+    def _may_be_pulled(self) -> bool:
+        """Tell whether an HTTP client may hold any withheld event."""
+        withheld = self._queue.withheld
+        if self._pulled is None:
+            return bool(withheld)
+        return any(withheld.overlaps(*run) for run in self._pulled)
 
     def leave(self, member: Member, *, orderly: bool) -> None:
         """End a departed member's leases, unless it may be about to reconnect.
@@ -463,7 +477,7 @@ class Grace:
         They are connected and have not answered, as under a call that holds the GIL. The
         connection's own limit on silence ends the wait.
         """
-        if not (self._group.borrowed or self._group.saved.lent):
+        if not self._is_split():
             return []
         return [self._members[one] for one, has in self._answered.items() if not has]
 
