@@ -975,6 +975,21 @@ def test_a_worker_that_has_gone_excuses_only_the_jobs_that_wait_out_the_grace(st
 
 
 @pytest.mark.parametrize(
+    ("left_s", "again_s", "start_s", "is_broken"),
+    [
+        pytest.param(1, 6.9, 12.8, False, id="during the grace"),
+        pytest.param(1, 6.9, 13, True, id="for one more grace only"),
+        pytest.param(1, 7.1, 12.8, True, id="after the grace"),
+        pytest.param(inf, 6.9, 12.8, True, id="nobody is missing"),
+    ],
+)
+def test_a_transfer_starts_a_running_grace_again(left_s, again_s, start_s, is_broken):
+    spans = [Span("transfer", (0,), 1, 2), Span("transfer", (0,), again_s - 0.1, again_s)]
+    leaders = [(0, 0), (2, 1), (again_s, 0)]
+    assert waits_on_a_cluster(start_s, leaders, spans=spans, workers=2, left_s=left_s) == is_broken
+
+
+@pytest.mark.parametrize(
     ("relays", "start_s", "is_broken"),
     [([1], 5.9, False), ([1, 2], 5.9, False), ([1], 6.1, True), ([2], 2.1, True)],
 )

@@ -33,6 +33,15 @@ _GIVE_UP_S = 1.25
 _LEASE_S = 1.3
 
 
+class _Grace(NamedTuple):
+    """A lease grace that waits for a mute consumer."""
+
+    earliest_end_s: float
+    latest_end_s: float
+    #: Whether a consumer will never report, so that the next leader waits for it too.
+    is_in_vain: bool
+
+
 class _Break(NamedTuple):
     """A period in which a partition could not deliver to some of a group's consumers."""
 
@@ -40,8 +49,7 @@ class _Break(NamedTuple):
     end_s: float
     #: By when the consumers had found the leader again.
     resumed_s: float
-    #: The earliest and the latest end of a lease grace that waits for a mute consumer, if one does.
-    grace: tuple[float, float] | None
+    grace: _Grace | None
 
 
 def failovers(view, job, start_s):
@@ -55,8 +63,9 @@ def failovers(view, job, start_s):
     for place, period in _places(view, job.key, job.is_side):
         for one in _breaks(view, place):
             if overlap([period], one.begin_s, one.end_s):
-                is_withheld = one.grace and called_s < one.end_s and one.grace[0] <= start_s
-                found.append((one.begin_s, one.grace[1] if is_withheld else one.resumed_s))
+                grace = one.grace
+                is_withheld = grace and called_s < one.end_s and grace.earliest_end_s <= start_s
+                found.append((one.begin_s, grace.latest_end_s if is_withheld else one.resumed_s))
     return common(union(found), view.around.unsettled)
 
 
@@ -109,7 +118,10 @@ def _breaks(view, place):
     # An orderly change of leader takes no time, and holds up only the jobs of mute consumers.
     for at_s in (term.begin_s for term, _ in terms):
         begin_s = at_s - _STEP_DOWN_S
-        found.append(_Break(begin_s, at_s, at_s, _grace(view, begin_s, at_s, is_mute=False)))
+        # It starts a running lease grace again.
+        in_vain = (one.end_s for one in found if one.grace and one.grace.is_in_vain)
+        is_mute = any(began_s < at_s < began_s + GRACE_S for began_s in in_vain)
+        found.append(_Break(begin_s, at_s, at_s, _grace(view, begin_s, at_s, is_mute)))
     return [*found, *_takeovers(view, place[0])]
 
 
@@ -133,7 +145,7 @@ def _takeovers(view, topic):
 
 
 def _grace(view, begin_s, end_s, is_mute):
-    """Return `_Break.grace` for a grace that begins in a period. Frozen and gone consumers are mute."""
+    """Return the `_Grace` that begins in a period, or None. Frozen and gone consumers are mute."""
     latest_s = end_s + GRACE_S
     deadline_s = begin_s + min(GRACE_S, view.program.ack_timeout_s)
     gone = [(one.left_s, one.left_s + GRACE_S) for one in view.lives]
@@ -141,7 +153,8 @@ def _grace(view, begin_s, end_s, is_mute):
     thaws_s += [inf] * (is_mute or overlap(gone, begin_s, end_s))
     if not thaws_s:
         return None
-    return min(deadline_s, *thaws_s), min(latest_s, max(end_s, max(thaws_s) + BACKOFF_S))
+    latest_s = min(latest_s, max(end_s, max(thaws_s) + BACKOFF_S))
+    return _Grace(min(deadline_s, *thaws_s), latest_s, is_in_vain=inf in thaws_s)
 
 
 def _roles(view, place):
