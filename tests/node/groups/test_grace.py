@@ -467,9 +467,10 @@ async def test_a_planned_restart_withholds_only_the_pulled_events_for_their_leas
         assert ids(await pull(api, 10)) == ["a"]
 
 
+@pytest.mark.parametrize("silent_s", [2, GRACE_S + 1])
 @pytest.mark.parametrize(("verb", "restarts"), [("ack", 1), ("extend", 1), ("extend", 2)])
 async def test_a_buffered_event_waits_for_http_jobs_only_until_they_are_heard_of(
-    clock, verb, restarts
+    clock, verb, restarts, silent_s
 ):
     async with standalone(clock, "a", "b") as (node, db):
         [job] = await pull(api := Api(node))
@@ -477,7 +478,7 @@ async def test_a_buffered_event_waits_for_http_jobs_only_until_they_are_heard_of
             await trio.sleep(0.1)
             for _ in range(restarts):
                 await node.restart()
-                assert await events.receive(GRACE_S + 1) is None
+                assert await events.receive(silent_s) is None
             lease = {"lease": 60} if verb == "extend" else {}
             await api.post(f"{GROUP}/{verb}", 204, receipts=[job["receipt"]], **lease)
             assert (await events.receive(1)).message_id == "b"
