@@ -778,9 +778,12 @@ def test_only_celery_may_store_a_job_again_after_a_restore(kind, published_s, is
     assert ("replays_are_exact" in broken(program, history)) == is_broken
 
 
-@pytest.mark.parametrize(("workers", "is_known"), [(2, True), (3, False)])
-def test_overtaking_is_known_only_at_a_killed_workers_only_successor(workers, is_known):
+@pytest.mark.parametrize(
+    ("workers", "due_s", "is_known"), [(2, 0, True), (3, 0, False), (2, 7, False)]
+)
+def test_overtaking_is_known_only_from_the_buffer_of_a_sole_successor(workers, due_s, is_known):
     program, history = case([(FLOOD[0][0], 9, 1), *_OVERTAKING], workers=workers)
+    history.publishes[FLOOD[-1][0]].due_s = due_s
     vars(history.lives[0]).update(left_s=0.1, was_killed=True)
     [finding] = [one for one in judge(program, history) if one.rule == "no_overtaking"]
     assert bool(known_as(finding)) == is_known

@@ -136,7 +136,9 @@ def _circumstances(view, job, begin_s, end_s):
         yield "after two kills"
     due_s = view.history.publishes[job].due_s
     may_be_returned = any(one.was_killed and due_s <= one.left_s <= begin_s for one in view.lives)
-    if may_be_returned and view.members(begin_s) == view.members(end_s) == 1:
+    passing = (one.job for one in view.calls if begin_s <= one.start_s <= end_s)
+    may_be_buffered = all(view.history.publishes[one].due_s <= begin_s for one in passing)
+    if may_be_returned and may_be_buffered and view.members(begin_s) == view.members(end_s) == 1:
         yield "at a killed worker's only successor"
     if overlap(view.stalls, begin_s, end_s):
         yield "beside a frozen worker"
