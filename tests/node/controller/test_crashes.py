@@ -142,6 +142,30 @@ async def test_a_later_controller_and_successor_wait_for_the_same_lease(clock):
         assert not serves(third)
 
 
+async def test_a_new_controller_waits_for_the_lease_of_a_node_that_only_it_cannot_hear(clock):
+    async with cluster(clock, lease_ms=4000) as nodes:
+        former, (first, second) = await leader_of_t(nodes)
+        nodes.hosts.isolate(former.name, [second.name])
+        await trio.sleep(8)
+        await first.mode.metadata.transfer(second.name)
+        await trio.sleep(1)
+        elected = nodes[second.view.topics["t"].leaders[0]]
+        assert elected is not former
+        assert not serves(elected)
+        await trio.sleep(5)
+        assert serves(elected)
+        nodes.hosts.heal()
+
+
+@either_role
+async def test_a_silent_leaders_successor_delivers_at_the_heartbeat_timeout(nodes, is_controller):
+    former, others = await leader_of_t(nodes, is_controller)
+    nodes.hosts.isolate(former.name, [other.name for other in others])
+    await trio.sleep(1.7)
+    assert any(map(serves, others))
+    nodes.hosts.heal()
+
+
 async def test_a_restart_spares_the_successor_the_rest_of_a_long_lease(clock):
     async with cluster(clock, lease_ms=30_000) as nodes:
         former, others = await leader_of_t(nodes)

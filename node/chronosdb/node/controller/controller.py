@@ -8,7 +8,7 @@ active controller also grants leases: time-limited permission for a node to lead
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Final, Protocol
@@ -49,7 +49,7 @@ from chronosdb.node.replication.messages import (
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel, NodeState, SetNodeState
+from chronosdb.raft import FeatureLevel, NodeInfo, NodeState, SetNodeState
 from chronosdb.raft.machine.by_machine import MachineOf
 
 logger = logging.getLogger(__name__)
@@ -207,8 +207,16 @@ class Controller:
             if (node := view.nodes.get(name)) and node.state is NodeState.ALIVE
         ]
         self._old_leases.add(crashed, now_s)
+        self._old_leases.add_unheard(self._unheard(now_s), now_s)
         self._recovered_s.update((node.node, now_s) for node in crashed)
         return {node.node for node in crashed}
+
+    def _unheard(self, now_s: float) -> Iterator[NodeInfo]:
+        """Yield the nodes that could be granted a lease, but whose heartbeats have timed out."""
+        for name, node in self._metadata.view.nodes.items():
+            is_out = node.state is NodeState.FENCED or node.has_left or name in self._stopped
+            if not is_out and self._detector.has_timed_out(name, now_s):
+                yield node
 
     def _suspects(self) -> set[str]:
         heartbeats = self._detector.current(trio.current_time())
@@ -282,6 +290,8 @@ class Controller:
             self._stopped[node] = heartbeat.incarnation
         if not heartbeat.has_lease:
             self._old_leases.end(node)
+        if heartbeat.granted_ms is not None:
+            self._old_leases.note_foreign_grant(now_s - heartbeat.granted_ms / 1000)
         if (heartbeat.refusing or heartbeat.exited) and (crashed := self._find_crashes()):
             self._wake.set()
             if self._metadata.leader in crashed:

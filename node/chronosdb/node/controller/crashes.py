@@ -7,12 +7,16 @@ therefore only take publishes until then, and the node itself stays fenced.
 
 Epochs do not keep it from acknowledging with `acks=leader`, and a failover would lose those events.
 For a node that has done so, a refusing port is therefore not enough.
+
+A heartbeat timeout proves only that this controller has granted no lease. The former controller may
+have heard the node until it was replaced, so its last grants are awaited in the same way.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
+from math import inf
 from typing import Final
 
 from chronosdb.node.controller.messages import Heartbeat
@@ -47,11 +51,23 @@ class OldLeases:
         self._leases: dict[str, tuple[int, float]] = {}
         #: The nodes that this controller is fencing for another reason than a crash.
         self.explained: Collection[str] = ()
+        #: When another controller is last known to have granted a lease, to any node.
+        self._foreign_s = -inf
 
     def add(self, nodes: Iterable[NodeInfo], granted_s: float) -> None:
         """Note that some nodes may have been granted a lease as late as `granted_s`."""
         for node in nodes:
-            self._leases[node.node] = node.incarnation, granted_s + self._wait_s
+            lease = node.incarnation, granted_s + self._wait_s
+            self._leases[node.node] = max(lease, self._leases.get(node.node, lease))
+
+    def note_foreign_grant(self, granted_s: float) -> None:
+        """Note that another controller has granted some node a lease at `granted_s`."""
+        self._foreign_s = max(self._foreign_s, granted_s)
+
+    def add_unheard(self, nodes: Iterable[NodeInfo], now_s: float) -> None:
+        """Note the leases that another controller may have granted to nodes that are silent here."""
+        if self._foreign_s + self._wait_s > now_s:
+            self.add(nodes, self._foreign_s)
 
     def end(self, node: str) -> None:
         """Note that a node has reported having no lease."""

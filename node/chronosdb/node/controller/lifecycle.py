@@ -97,6 +97,8 @@ class HeartbeatSender:
         #: The controller's applied index when the lease began. The lease is valid only once this
         #: node has applied as much, and so knows of the leaders elected while it had none.
         self._since = 0
+        #: When each controller last granted a lease, on the monotonic clock.
+        self._granted_s: dict[str, float] = {}
         self._resigns = False
         self._abstains = False
         self._acks_alone = False
@@ -321,6 +323,7 @@ class HeartbeatSender:
     def _heartbeat(self, node: str) -> Heartbeat:
         now_s = trio.current_time()
         disk_s = self._env.disk_watch.delay_s()
+        grants_s = [at_s for controller, at_s in self._granted_s.items() if controller != node]
         return Heartbeat(
             self._incarnation,
             self._metadata.leader or "",
@@ -335,6 +338,7 @@ class HeartbeatSender:
             exited=self._peers.exited(),
             unreached=self._peers.unreached(now_s - max(PING_TIMEOUT_S, self._options.fence_s)),
             acks_alone=self._acks_alone,
+            granted_ms=round(1000 * (now_s - max(grants_s))) if grants_s else None,
         )
 
     def _still_refused(self) -> list[tuple[int, int, int]]:
@@ -365,6 +369,7 @@ class HeartbeatSender:
             self.on_probe()
         if response.lease_ms and not (node == self._me and self._is_shut_out()):
             self.has_slow_disk = response.is_slow
+            self._granted_s[node] = trio.current_time()
             if trio.current_time() >= self._until_s:
                 self._lease += 1
                 self._since = response.applied_index

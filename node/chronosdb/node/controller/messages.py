@@ -51,6 +51,8 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     unreached: _Names = []
     #: The sender has acknowledged a publish with `acks=leader` since its start.
     acks_alone: bool = False
+    #: How long ago a controller other than the receiver last granted the sender a lease.
+    granted_ms: _Count | None = None
 
 
 class HeartbeatResponse(Struct, frozen=True, array_like=True):
