@@ -226,6 +226,20 @@ async def test_a_table_that_is_cut_short_counts_exactly_the_period_that_it_names
         assert 0 < sum(row["runs"] for row in table["tasks"]) == len(fired) <= 15
 
 
+@pytest.mark.long
+@everywhere
+async def test_the_smallest_sample_is_served_beside_a_group_that_has_finished_nothing(
+    autojump_clock, start
+):
+    async with start(autojump_clock) as (api, _):
+        await api.call("PUT", "/topics/t/groups/g", start="earliest")
+        await post_jobs(api, 60)
+        await api.post("/topics/t/groups/g/pull", limit=1, wait=1)
+        table = await api.get("/topics/t/tasks", sample=1)
+        assert table["more"]
+        assert sum(row["runs"] for row in table["tasks"]) > 0
+
+
 @pytest.mark.parametrize("depth", [0, 1, 2])
 @pytest.mark.parametrize(
     ("stored", "wanted"),

@@ -83,7 +83,8 @@ def _around_groups(leader: Partition, first: int, end: int, size: int) -> RunSet
     """
     reached = [at for at in map(_reached, leader.groups.values()) if first <= at < end]
     edges = min(reached, default=end), max(reached, default=end), end
-    return RunSet((max(first, at - max(1, size)), min(end, at + size // 2)) for at in edges)
+    runs = ((max(first, at - max(1, size)), min(end, at + size // 2)) for at in edges)
+    return RunSet((start, stop) for start, stop in runs if start < stop)
 
 
 def _reached(group: GroupState) -> int:
