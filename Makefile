@@ -195,7 +195,7 @@ lock: $(READY) ## regenerate the lock files from pyproject.toml
 	$(BIN)/uv pip compile pyproject.toml --extra leveldb --extra kafka --group build --universal --generate-hashes \
 		--constraint requirements.lock --no-annotate --no-emit-package editables \
 		--no-emit-index-url --no-emit-find-links --no-header --quiet --upgrade -o configs/container/requirements.lock
-	$(BIN)/uv pip compile --group celery-neighbours --universal --python-version 3.11 --generate-hashes \
+	$(BIN)/uv pip compile --group celery-neighbours --universal --python-version 3.14 --generate-hashes \
 		$(addprefix --no-emit-package ,celery kombu billiard django) \
 		--no-emit-index-url --no-emit-find-links --no-header --quiet --upgrade -o tests/contrib/celery-neighbours.lock
 

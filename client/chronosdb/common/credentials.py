@@ -33,7 +33,8 @@ class Credentials:
             one.name: os.environ.get(f"CHRONOS_{one.name.upper()}", "") for one in fields(cls)
         }
         is_off = values["tls"].strip().lower() in {"", "0", "false", "f", "no", "n", "off"}
-        return cls(**values | {"tls": not is_off})
+        values["tls"] = not is_off
+        return cls(**values)
 
     @property
     def uses_tls(self) -> bool:

@@ -11,9 +11,9 @@ from trio.testing import MockClock
 
 from chronosdb.client import Conflict, Event, InvalidArgument, StoredEvent, connect
 from tests.client.slow_network import slow_line
+from tests.support import raw_client
 from tests.support.fixtures import fixture_of
 from tests.support.in_process import START_MS, broker, topic_broker
-from tests.support.raw_client import event
 
 node = fixture_of(broker)
 
@@ -120,7 +120,10 @@ async def test_an_argument_of_the_wrong_type_fails_only_its_call(db) -> None:
 async def test_undecodable_headers_are_returned_as_raw_bytes(clock: MockClock) -> None:
     async with topic_broker(clock) as (node, raw), node.library() as db:
         due_ms = node.now_ms + 60_000
-        await raw.publish(event("strange", due_ms)._replace(meta=b"\xff"), event("usual", due_ms))
+        await raw.publish(
+            raw_client.event("strange", due_ms)._replace(meta=b"\xff"),
+            raw_client.event("usual", due_ms),
+        )
         rows = [(row.message_id, row.meta) async for row in db.pending("t")]
         assert rows == [("strange", {"undecodable": b"\xff"}), ("usual", {})]
         found = await db.get("t", "strange")

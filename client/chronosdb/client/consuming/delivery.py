@@ -22,7 +22,7 @@ from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS
 from chronosdb.wire.messages import ErrorTrace, ReleaseCause
 
-_RELEASE_REASONS: Final = ("interrupted", "nacked", "timed_out", "worker_lost")
+_RELEASE_REASONS: Final[tuple[str, ...]] = ("interrupted", "nacked", "timed_out", "worker_lost")
 
 
 class Settler(Protocol):

@@ -290,7 +290,9 @@ class Scheduler(beat.Scheduler):
         run = _Run(f"{self._store.topic}/{progress.key}/{due_ms}", last_ms, own_time, [])
         # Derive the task's id from the occurrence, so that a process that takes over uses the same
         # id.
-        sent = self.Entry(**dict(entry, options={"task_id": uuid_of(run.name), **entry.options}))
+        fields: dict[str, Any] = dict(entry)
+        fields["options"] = {"task_id": uuid_of(run.name), **entry.options}
+        sent = self.Entry(**fields)
         collect = Diversion(
             lambda topic, **event: run.events.append((topic, event)), is_offline=False
         )

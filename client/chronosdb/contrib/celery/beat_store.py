@@ -169,7 +169,7 @@ class BeatStore:
             claim = {"message_id": name, "json": [self._process, now_ms, due_ms]}
             process, claimed_ms, due_ms = self._first(claim)
             if process == self._process:
-                return due_ms
+                return int(due_ms)
             if now_ms < max(claimed_ms, outage_ms) + CLAIM_MS:
                 break
         return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import astuple, replace
 
@@ -301,7 +301,7 @@ async def read_failures(leader: Partition, marks: Iterable[Mark]) -> dict[Mark, 
             nbytes += _FAILURE_OVERHEAD + len(note.reason) + len(error.traceback)
             if nbytes > _TRACEBACK_BYTES:
                 error = replace(error, traceback="")
-            details = note.reason, *astuple(error), note.counts, note.worker
+            details: tuple[Any, ...] = note.reason, *astuple(error), note.counts, note.worker
             found[mark] = FailedAttempt(note.attempt, leader.times.to_clock(ts_ms), *details)
         return found
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
-from chronosdb.node.api.kafka.values import NO_GENERATION, Caller, Identity
+from chronosdb.node.api.kafka.values import Caller, Identity
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import KafkaError, refusal_code
 from chronosdb.node.frontends.kafka.group_errors import group_code, transaction_code
@@ -93,8 +93,9 @@ async def txn_offset_commit(call: Call, request: Request) -> Response:
         transactional_id=request.transactional_id,
         identity=_identity(request),
     )
-    generation = getattr(request, "generation_id", NO_GENERATION)
-    caller = caller_of(request, generation) if call.version >= 3 else Caller()
+    caller = Caller()
+    if call.version >= 3:
+        caller = caller_of(request, request.generation_id_or_member_epoch)
     return await commit_each(request, caller, commit, lambda e: refusal_code(e) or group_code(e))
 
 

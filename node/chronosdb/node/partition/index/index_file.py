@@ -121,7 +121,8 @@ class Header(NamedTuple):
     def checksums(self, entries: Entries) -> NDArray[np.uint64]:
         """Compute each index entry's checksum, salted so that an all-zero entry is invalid."""
         salt = np.uint64(2 * self.last_crc + 1)
-        return entries[:, 1:] @ _MULTIPLIERS[1 : self.words] + salt
+        sums: NDArray[np.uint64] = entries[:, 1:] @ _MULTIPLIERS[1 : self.words]
+        return sums + salt
 
 
 def record_crc(log: Log, lsn: int) -> int:

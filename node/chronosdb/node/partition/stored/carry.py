@@ -208,5 +208,5 @@ class Carry:
 def _spread(starts: Int64s, counts: NDArray[np.int64]) -> Int64s:
     """Expand (start, count) ranges into one array of all the integers that they cover."""
     counts = counts.astype(np.int64)
-    shifts = starts - np.concatenate((np.zeros(1, np.int64), np.cumsum(counts)[:-1]))
+    shifts: Int64s = starts - np.concatenate((np.zeros(1, np.int64), np.cumsum(counts)[:-1]))
     return np.repeat(shifts, counts) + np.arange(int(counts.sum()), dtype=np.int64)

@@ -273,7 +273,7 @@ def _is_tombstone(batch: EventBatch, i: int) -> bool:
 
 def _latest(tables: Sequence[_Table]) -> _Table:
     """Merge tables into one that has the last row of each key."""
-    table = np.concatenate(tables)
+    table: _Table = np.concatenate(tables)
     table = table[np.lexsort((table["positions"], table["low"], table["high"]))]
     is_last = np.ones(len(table), np.bool_)
     is_last[:-1] = (np.diff(table["high"]) != 0) | (np.diff(table["low"]) != 0)

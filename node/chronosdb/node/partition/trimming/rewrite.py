@@ -57,7 +57,8 @@ class CarryProposal:
                 due_ms[i] = timers.rescheduled.get(int(load.offsets[i]), int(due_ms[i]))
         ended = load.offsets[~pending].tolist()
         if moved := timers.dues_of(ended):
-            due_ms[~pending] = list(map(moved.get, ended, due_ms[~pending].tolist()))
+            stored = zip(ended, due_ms[~pending].tolist(), strict=True)
+            due_ms[~pending] = [moved.get(offset, at_ms) for offset, at_ms in stored]
         return load.draft(due_ms, pending, staging.now_ms, staging.epoch, cancelled)
 
     def committed(self) -> None:

@@ -289,8 +289,10 @@ def _bound(query: ReplayQuery, name: str, now_ms: int) -> int | None:
 
 
 def _event(events: ReplayChunk, batch: EventBatch, i: int, max_payload: int) -> ReplayedEvent:
+    fields = listed_fields(batch, i, max_payload)
+    fields["schedule_ts"] = (events.due or batch.due)[i]
     return ReplayedEvent(
-        **listed_fields(batch, i, max_payload) | {"schedule_ts": (events.due or batch.due)[i]},
+        **fields,
         state=REPLAYED_STATES[events.states[i]],
         partition=events.partition,
         offset=events.offsets[i],
