@@ -49,7 +49,7 @@ def resident_bytes(pid: int, field: str = "VmRSS") -> int:
     """Return a process's resident memory, or its peak for "VmHWM". Return 0 if it has exited."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     _, found, rest = status.partition(f"{field}:")
     return int(rest.split()[0]) * 1024 if found else 0

@@ -24,9 +24,7 @@ def settings_for(address: str, ca_file: str | None, token: str | None) -> dict[s
     }
 
 
-def one_by_one(
-    settings: dict[str, str], topic: str, value: str, delay_ms: int
-) -> Generator[None, None, None]:
+def one_by_one(settings: dict[str, str], topic: str, value: str, delay_ms: int) -> Generator[None]:
     """Produce one record in each step. Without a delay, also fetch it and commit its offset."""
     errors = []
     producer = kafka.Producer({**settings, "linger.ms": 0})

@@ -15,7 +15,7 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar
+from typing import Any, Final, Self
 
 import anyio
 
@@ -25,9 +25,7 @@ from bench.node_process import NodeProcess
 from chronosdb.client import connect
 from chronosdb.wire.errors import ChronosError
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Work: TypeAlias = Coroutine[Any, Any, T]
+type Work[T] = Coroutine[Any, Any, T]
 
 #: The most clients that run at once: one consumer and one publisher.
 CLIENTS: Final = 2
@@ -100,15 +98,17 @@ class Lab:
                 nodes.append(stack.enter_context(started(n)))
             yield nodes
 
-    def start(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def start[**P, T](
+        self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]:
         """Start `work`, a module-level async function, in a client process."""
         return self._clients.submit(_run, partial(work, *args, **kwargs))
 
-    def start_long(self, work: Callable[[], Work[T]], seconds: float) -> Future[T]:
+    def start_long[T](self, work: Callable[[], Work[T]], seconds: float) -> Future[T]:
         """Like `start`, for work that is meant to take `seconds`."""
         return self._clients.submit(_run, work, seconds)
 
-    def run(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` in a client process and return its result.
 
         Raises:
@@ -116,7 +116,7 @@ class Lab:
         """
         return self.start(work, *args, **kwargs).result(WORK_S_MAX + GRACE_S)
 
-    def run_here(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    def run_here[**P, T](self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` in this process, so that it can inspect, kill and start nodes."""
         return _run(partial(work, *args, **kwargs))
 
@@ -138,7 +138,7 @@ async def _admit(server: str, node: str, peer_address: str) -> None:
         await db.cluster.add(node, peer_address)
 
 
-def _run(work: Callable[[], Work[T]], extra_s: float = 0) -> T:
+def _run[T](work: Callable[[], Work[T]], extra_s: float = 0) -> T:
     """Run `work` on asyncio, the event loop that most applications use.
 
     Raises:
@@ -155,7 +155,7 @@ def _run(work: Callable[[], Work[T]], extra_s: float = 0) -> T:
         raise
 
 
-async def _within_limit(work: Callable[[], Work[T]], extra_s: float) -> T:
+async def _within_limit[T](work: Callable[[], Work[T]], extra_s: float) -> T:
     with anyio.fail_after(WORK_S_MAX + extra_s):
         return await work()
 

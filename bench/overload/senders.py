@@ -146,7 +146,7 @@ class _Http:
                 self._is_sent = True
                 return
             data = self._socket.recv(4096)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return
         except OSError:
             data = b""

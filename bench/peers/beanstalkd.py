@@ -62,7 +62,7 @@ class Beanstalkd(Peer):
     def lane(self) -> Lane:
         return SocketLane(dial(self.port), _put_now, Lines(b"INSERTED"))
 
-    def consume(self) -> Generator[list[bytes], None, None]:
+    def consume(self) -> Generator[list[bytes]]:
         """Pipeline the previous batch's deletes with the next batch's reserves."""
         with dial(self.port) as wire:
             replies = Replies(wire)

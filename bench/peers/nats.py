@@ -96,7 +96,7 @@ class Nats(Peer):
         wire = self._join(inbox)
         return SocketLane(wire, lambda one: message(one, inbox), _Acks(wire))
 
-    def consume(self) -> Generator[list[bytes], None, None]:
+    def consume(self) -> Generator[list[bytes]]:
         """Consume with one cumulative ack per received batch."""
         with self._join(b"take") as wire:
             self._request(

@@ -108,7 +108,7 @@ class Peer(ABC):
         """Open a connection for publishing single events."""
 
     @abstractmethod
-    def consume(self) -> Generator[list[bytes], None, None]:
+    def consume(self) -> Generator[list[bytes]]:
         """Yield batches of payloads, acking each when the next is requested.
 
         While idle, yield an empty batch at least once per second, so that the caller can stop.

@@ -134,7 +134,7 @@ class Postgres(Peer):
     def lane(self) -> Lane:
         return _InsertLane(self._dial())
 
-    def consume(self) -> Generator[list[bytes], None, None]:
+    def consume(self) -> Generator[list[bytes]]:
         """Delete due rows, yield them, then commit, so that a crash causes redelivery."""
         self._request(b"ANALYZE event")
         with self._link() as link:

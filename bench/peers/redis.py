@@ -82,7 +82,7 @@ class Redis(Peer):
     def lane(self) -> Lane:
         return SocketLane(dial(self.port), lambda one: _batch([one]), _Counter())
 
-    def consume(self) -> Generator[list[bytes], None, None]:
+    def consume(self) -> Generator[list[bytes]]:
         """Pipeline the previous batch's acks with the next read."""
         words = (b"GROUP", b"bench", b"c", b"COUNT", b"%d" % TAKEN, b"BLOCK", b"%d" % WAIT_MS)
         read = request(b"XREADGROUP", *words, b"STREAMS", b"out", b">")

@@ -111,7 +111,7 @@ class Server:
     def _serves(self) -> bool:
         try:
             self._peer.ping()
-        except (OSError, BenchError):
+        except OSError, BenchError:
             return False
         return True
 

@@ -74,7 +74,7 @@ def _is_refused(add: Callable[[ExitStack], None]) -> bool:
     try:
         with ExitStack() as stack:
             add(stack)
-    except* (BenchError, ChronosError, ConnectionError):
+    except* BenchError, ChronosError, ConnectionError:
         refused = True
     return refused
 

@@ -254,7 +254,7 @@ async def _until_in_sync(nodes: Sequence[NodeProcess]) -> None:
         while True:
             try:
                 await db.create_topic(TOPIC, PARTITIONS)
-            except (Timeout, Overloaded):  # A restored cluster first rebuilds its views.
+            except Timeout, Overloaded:  # A restored cluster first rebuilds its views.
                 continue
             led = [one for one in await db.cluster.topic(TOPIC) if one.leader]
             if sum(copy.in_sync for one in led for copy in one.copies) == PARTITIONS * len(nodes):

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -19,8 +19,6 @@ from tests.contrib.celery_support import close_clients
 from tests.process.cluster_nodes import FOUNDERS, Cluster
 from tests.process.harness import free_port
 from tests.support.waiting import blocking_until as until
-
-T = TypeVar("T")
 
 RABBITMQ: Final = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")
 
@@ -70,7 +68,7 @@ class Chronos:
         return trio.from_thread.run(self.nodes.leaders, self.topic)
 
 
-async def on_chronos(directory: Path, count: int, scenario: Callable[[Chronos], T]) -> T:
+async def on_chronos[T](directory: Path, count: int, scenario: Callable[[Chronos], T]) -> T:
     """Run a blocking scenario on a new cluster."""
     nodes = Cluster(directory, ("--http", "off"))
     async with nodes.running(FOUNDERS[:count]):

@@ -248,7 +248,7 @@ class JournalScript:
         for directory in DIRECTORIES:
             try:
                 log = Log.open(view, directory, OPTIONS, log_id=LOG_ID, writable=False)
-            except (LogMissing, FileNotFoundError):
+            except LogMissing, FileNotFoundError:
                 assert directory in self._coming, f"{directory} is missing"
             else:
                 assert not log.recovery.corruption, log.recovery

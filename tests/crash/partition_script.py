@@ -162,7 +162,7 @@ class PartitionScript:
                     self._disk.cut_power_at(1)
                     nursery.cancel_scope.cancel()
                     self._threads.kill()
-        except* (LogFailed, PowerCut, UnreadableRecord):
+        except* LogFailed, PowerCut, UnreadableRecord:
             assert not orderly
         if self._rng.random() < 0.5:
             self._disk.crash(self._rng)

@@ -81,7 +81,7 @@ def _stop(pid, parent):
             time.sleep(0.001)
         if is_stopped(pid):
             os.kill(pid, _MARK)  # A process in `sigwait` can take the first one before it stops.
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

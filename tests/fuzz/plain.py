@@ -51,7 +51,7 @@ def changed(plain: Any, random: Random, otherwise: bytes) -> bytes:
     """Return `plain` packed with one change, or `otherwise` if the result cannot be packed."""
     try:
         packed: bytes = msgpack.packb(_changed(plain, random, 0))
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return otherwise
     return packed
 
@@ -60,7 +60,7 @@ def mutate_json(data: bytes, random: Random) -> bytes:
     """Change one value inside a JSON document, keeping the syntax valid."""
     try:
         return json.dumps(_changed(json.loads(data), random, 0), default=bytes.hex).encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return data
 
 

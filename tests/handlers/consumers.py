@@ -86,7 +86,7 @@ class InProcess:
         """Return False if no node answered at the start. A supervisor then tries again."""
         try:
             await self.consume()
-        except* (ConnectionLost, Timeout):
+        except* ConnectionLost, Timeout:
             if self.joined.is_set():
                 raise
         else:

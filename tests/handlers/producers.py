@@ -85,7 +85,7 @@ class Producers:
             try:
                 with trio.fail_after(12):
                     response = await machine.post(f"/topics/{topic}/batch", {"events": rows})
-            except (OSError, trio.TooSlowError):
+            except OSError, trio.TooSlowError:
                 continue
             if response.is_success:
                 return

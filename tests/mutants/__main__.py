@@ -18,7 +18,6 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from time import perf_counter
-from typing import TypeVar
 
 import click
 from rich.console import Console
@@ -37,8 +36,6 @@ from tests.mutants.trial import (
     try_control,
     try_mutant,
 )
-
-T = TypeVar("T")
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
@@ -166,7 +163,7 @@ def _caught_by(trial: Trial, *, verbose: bool) -> str:
     return f"{test}\n[dim]{escape(trial.why[:160])}[/]" if verbose else test
 
 
-def _all(console: Console, what: str, work: Sequence[Callable[[], T]], jobs: int) -> list[T]:
+def _all[T](console: Console, what: str, work: Sequence[Callable[[], T]], jobs: int) -> list[T]:
     """Run `work` in parallel with a progress bar and return the results in order."""
     columns = (*Progress.get_default_columns()[:2], MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=console) as progress, ThreadPoolExecutor(jobs) as pool:

@@ -235,7 +235,7 @@ def _topics_until_power_cut(
             sent.add(f"t{n}")
             assert single.do(CreateTopic(f"t{n}", 1)).created
             acked.add(f"t{n}")
-    except (OSError, MetadataFailedError):
+    except OSError, MetadataFailedError:
         return acked, sent, False
     return acked, sent, True
 

@@ -33,11 +33,11 @@ class Answer(io.BytesIO):
     def field(self) -> bytes | None:
         return None if (size := self.varint()) < 0 else self.read(size)
 
-    def throttle(self) -> "Answer":
+    def throttle(self) -> Answer:
         self.take("i")
         return self
 
-    def partition(self) -> "Answer":
+    def partition(self) -> Answer:
         """Skip to the fields of the only partition of the only topic."""
         self.take("i"), self.text(), self.take("ii")
         return self
@@ -51,7 +51,7 @@ class Transactional(NamedTuple):
     epoch: int
 
     @classmethod
-    def new(cls, site: Site, name: str, timeout_ms: int) -> "Transactional":
+    def new(cls, site: Site, name: str, timeout_ms: int) -> Transactional:
         def read(answer: Answer) -> tuple[int, Any]:
             return answer.take("4xh"), answer.take("qh")
 

@@ -400,7 +400,7 @@ class Network:
         self._connections.append(connection)
         try:
             await listener.queue.send(MemoryStream(connection.there, connection.back))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused") from None
         return MemoryStream(connection.back, connection.there)
 

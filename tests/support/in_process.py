@@ -41,7 +41,7 @@ class Broker(Machine):
         """Run a scenario and return whether the node survived it, including starts and stops."""
         try:
             await scenario
-        except (WalError, RaftError, OSError):
+        except WalError, RaftError, OSError:
             return False
         except ChronosError as error:
             if "simulated power cut" not in error.message:  # A request's read can be the first.

@@ -142,7 +142,7 @@ class Host:
         hosts.connections.append(connection)
         try:
             await hosts.listeners[host, port].queue.send(Line(hosts, connection, 1))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             hosts.connections.remove(connection)
             raise refusal from None
         return Line(hosts, connection, 0)

@@ -350,7 +350,7 @@ def test_an_error_at_any_call_leaves_a_prefix(leader, code, power_cut):
         try:
             copy.copy(raw)
             failed = copy.end_lsn < len(raw)
-        except (LogFailed, DiskFull):
+        except LogFailed, DiskFull:
             failed = True
         if not failed:
             assert n > 20

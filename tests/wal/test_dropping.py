@@ -262,7 +262,7 @@ def test_recovery_syncs_the_start_mark_before_removing_files(disk, log):
         state.cut_power_at(n)
         try:
             open_log(state)
-        except (LogFailed, OSError):
+        except LogFailed, OSError:
             state.crash()
             again = open_log(state)
             assert records_of(again) == above(written, again.start_lsn)

@@ -200,7 +200,7 @@ def test_a_read_error_is_not_a_torn_tail(disk, log):
         disk.fail_at(n)
         try:
             again = open_log(disk)
-        except (OSError, LogFailed):
+        except OSError, LogFailed:
             failures += 1
             continue
         assert again.end_lsn == records[-1].next_lsn

@@ -280,7 +280,7 @@ def test_a_failed_repair_can_be_retried(code, power_cut):
         replicas.disk.fail_at(n, code)
         try:
             replicas.log.repair(record.lsn, replicas.raw(record))
-        except (UnreadableRecord, OSError):
+        except UnreadableRecord, OSError:
             assert replicas.log.repair(record.lsn, replicas.raw(record))
         except LogFailed:
             failures += 1

@@ -92,7 +92,7 @@ class ReplicaMachine(RuleBasedStateMachine):
             self.disk.cut_power_at(after)
         try:
             act()
-        except (LogFailed, CorruptRecord):
+        except LogFailed, CorruptRecord:
             self.recover(self.model, coming, seed=after)
         else:
             self.disk.cut_power_at(NEVER)

@@ -70,7 +70,7 @@ def test_a_short_write_at_any_call_loses_nothing_acknowledged(tmp_path, monkeypa
             patch.setattr(os, "pwrite", short.pwrite)
             try:
                 workload(directory, acked)
-            except (LogFailed, OSError):
+            except LogFailed, OSError:
                 assert error is not None
         found = records_of(open_log(OsDisk(), directory=directory))
         assert found[: len(acked)] == acked

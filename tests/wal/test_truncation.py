@@ -241,7 +241,7 @@ def test_a_crash_at_any_call_leaves_the_old_or_truncated_log(lsn, fault):
             log.truncate(lsn)
             # A failed sidecar read does not prevent the truncation.
             assert log.end_lsn == lsn
-        except (LogFailed, CorruptRecord):
+        except LogFailed, CorruptRecord:
             if fault != "dies":
                 disk.crash(Random(n) if fault == "torn" else None)
             assert verify(disk, DIRECTORY).ok

@@ -43,7 +43,7 @@ def test_malformed_headers_round_trip(meta: bytes) -> None:
     assert failure == FACTS
     try:
         own = msgspec.msgpack.decode(meta, type=dict[str, object]) if meta else {}
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         assert back == meta
     else:  # The encoding may differ.
         assert (msgspec.msgpack.decode(back) if back else {}) == own

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from chronosdb.client.client import Client
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, ProtocolError
-
-R = TypeVar("R", bound=m.Message)
 
 _METADATA_ATTEMPTS: Final = 5
 
@@ -67,7 +65,7 @@ class BackupSource:
             if len(data) >= page.total:
                 return data
 
-    async def _call(self, log: m.LogName, request: m.Request[R]) -> R:
+    async def _call[R: m.Message](self, log: m.LogName, request: m.Request[R]) -> R:
         try:
             return await self._cluster.call(request, Partition(log.topic, log.partition))
         except ChronosError as error:

@@ -106,7 +106,7 @@ class Authority:
         try:
             listed = x509.load_pem_x509_certificates(ca.certificate.encode())
             key = serialization.load_pem_private_key(ca.key.encode(), None)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise InvalidArgument("the CA's certificate and key must be unencrypted PEM") from None
         own = [one for one in listed if one.public_key() == key.public_key()]
         if not own or not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from types import EllipsisType
-from typing import TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
@@ -145,8 +144,6 @@ from chronosdb.wire.messages import (
 )
 from chronosdb.wire.tasks import check_task
 from chronosdb.wire.text import quoted
-
-T = TypeVar("T")
 
 
 class Client:
@@ -939,7 +936,7 @@ class Client:
             None if task is None else check_task(task),
         )
 
-    async def _look_up(
+    async def _look_up[T](
         self,
         topic: str,
         message_id: MessageId,

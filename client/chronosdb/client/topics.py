@@ -6,7 +6,6 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import anyio
 
@@ -17,8 +16,6 @@ from chronosdb.common.bulk import FEW_PARTITIONS, may_hold
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -79,7 +76,7 @@ class Topics:
         self._cluster.update_topic(reply)
         return reply.topic
 
-    async def routed(self, name: str, request: Callable[[int], Awaitable[T]]) -> T:
+    async def routed[T](self, name: str, request: Callable[[int], Awaitable[T]]) -> T:
         """Call the function `request` with the topic's partition count, and return its result.
 
         If the topic was split, or recreated with another count, `request` is called again with the
@@ -123,7 +120,7 @@ class Topics:
         reply = await self._cluster.call(m.DescribeTopic(0, name), Partition(name, 0))
         return max(partitions, reply.topic.partitions)
 
-    async def read_all(self, name: str, read: Callable[[int], Awaitable[T]]) -> T:
+    async def read_all[T](self, name: str, read: Callable[[int], Awaitable[T]]) -> T:
         """Call `read` with the partition count, and again if the topic is split meanwhile."""
         partitions = (await self.describe(name)).partitions
         while True:
@@ -140,7 +137,9 @@ class Topics:
             done = partitions
             partitions = await self.recount(name, done)
 
-    async def listed(self, name: str, rows: Callable[[int], AsyncIterator[T]]) -> AsyncIterator[T]:
+    async def listed[T](
+        self, name: str, rows: Callable[[int], AsyncIterator[T]]
+    ) -> AsyncIterator[T]:
         """Yield what `rows` yields for the partition count.
 
         Raises:

@@ -92,7 +92,7 @@ def cron_warning(expression: str | None) -> str | None:
     """Return a warning if a rule in Spring's form runs on more days here than it does in Spring."""
     try:
         *clock, day, month, weekday = standard_cron(expression or "").split()
-    except (InvalidArgument, ValueError):
+    except InvalidArgument, ValueError:
         return None
     if len(clock) != 3 or "*" in (day[:1], weekday[:1]):
         return None

@@ -60,7 +60,7 @@ def secret_bytes(secret: str) -> bytes:
     try:
         text = secret.removeprefix(SECRET_PREFIX)
         value = b64decode(text + "=" * (-len(text) % 4), validate=True)
-    except (AttributeError, TypeError, ValueError, binascii.Error):
+    except AttributeError, TypeError, ValueError, binascii.Error:
         value = b""
     if len(value) not in _SECRET_BYTES:
         raise InvalidArgument(

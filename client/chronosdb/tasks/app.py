@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial
-from typing import Any, Final, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import Any, Final, Protocol, Unpack, overload
 
 from chronosdb.client import Client, InvalidArgument, Worker, connect, shared_threads, sync
 from chronosdb.common.arguments import check_name
@@ -17,19 +17,16 @@ from chronosdb.tasks.task import Task
 from chronosdb.wire.event import Duration
 from chronosdb.wire.letters import SUFFIX
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 _CONCURRENCY: Final = 8
 
 
 class _Decorator(Protocol):
     @overload
-    def __call__(
+    def __call__[**P, R](
         self, function: Callable[P, Coroutine[Any, Any, R]], /
     ) -> Task[P, R, Coroutine[Any, Any, R]]: ...
     @overload
-    def __call__(self, function: Callable[P, R], /) -> Task[P, R, R]: ...
+    def __call__[**P, R](self, function: Callable[P, R], /) -> Task[P, R, R]: ...
 
 
 class Tasks:
@@ -58,11 +55,11 @@ class Tasks:
         self._workers = 0
 
     @overload
-    def task(
+    def task[**P, R](
         self, function: Callable[P, Coroutine[Any, Any, R]], /
     ) -> Task[P, R, Coroutine[Any, Any, R]]: ...
     @overload
-    def task(self, function: Callable[P, R], /) -> Task[P, R, R]: ...
+    def task[**P, R](self, function: Callable[P, R], /) -> Task[P, R, R]: ...
     @overload
     def task(self, /, **options: Unpack[TaskOptions]) -> _Decorator: ...
     def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:

@@ -26,7 +26,7 @@ _call: Final = ContextVar[list[Any]]("chronosdb.tasks.call")
 
 
 class _Done:
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield from ()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from chronosdb.client import AuthError, ChronosError, Conflict, NotFound, Story, Timeout
 from chronosdb.client.consuming.subscription import check_wait
@@ -16,8 +16,6 @@ from chronosdb.tasks.signature import Signature
 from chronosdb.wire.choices import JobStatus
 from chronosdb.wire.event import Duration, Key
 from chronosdb.wire.statuses import has_ended
-
-R_co = TypeVar("R_co", covariant=True)
 
 #: How long a job from a transaction or the outbox may take to reach its topic.
 _ARRIVAL_S: Final = 300.0
@@ -42,7 +40,7 @@ class JobTimeout(Timeout, TimeoutError):
 
 
 @dataclass(frozen=True, slots=True)
-class Status(Generic[R_co]):
+class Status[R_co]:
     """What is known of a job."""
 
     #: A status from the manual's table, such as "waiting", "running", "succeeded" or "failed".
@@ -55,7 +53,7 @@ class Status(Generic[R_co]):
 
 
 @dataclass(slots=True, eq=False)
-class Job(Generic[R_co]):
+class Job[R_co]:
     """A job that was sent. Each `_sync` method is the blocking form of its neighbour."""
 
     _links: Links = field(repr=False)

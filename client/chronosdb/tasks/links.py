@@ -10,15 +10,13 @@ import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import anyio
 
 from chronosdb.client import Client, Seams, sync
 from chronosdb.client.runtime.seams import monotonic_ms
 from chronosdb.common.credentials import Credentials
-
-T = TypeVar("T")
 
 
 class Link(NamedTuple):
@@ -87,7 +85,7 @@ class Links:
             self._default = server, sync.connect(**connect_arguments(None, {}), lazy=True)
         return self._default[1]
 
-    def block_on(self, operation: Callable[[Link], Coroutine[Any, Any, T]]) -> T:
+    def block_on[T](self, operation: Callable[[Link], Coroutine[Any, Any, T]]) -> T:
         """Run an operation in the calling thread."""
         db = cast("Client", _Blocking(self.blocking()))
         try:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Unpack
-
-from typing_extensions import TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
 from chronosdb.client import AuthError, Conflict, NotFound, Story, Transaction
 from chronosdb.tasks.declaring import create_topic
@@ -29,7 +27,7 @@ _CELERY_METHODS: Final = {
 }
 
 
-class Sender(Generic[P, R]):
+class Sender[**P, R]:
     """Sends the jobs of one task, with the same options.
 
     A wrong argument raises TypeError or InvalidArgument. The other errors are those of `publish`.

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Callable
-from typing import final
+from typing import final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.clocks.timekeeper import SavedTime, TimeOptions

@@ -19,10 +19,9 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import replace
 from importlib.metadata import version
-from typing import Any, Final, Self, TypeAlias, final
+from typing import Any, Final, Self, TypeAlias, final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.configuration.config import Address
 from chronosdb.node.partition.partition import Partition

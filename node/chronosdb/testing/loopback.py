@@ -49,7 +49,7 @@ async def _relay(one: trio.abc.HalfCloseableStream, other: trio.abc.HalfCloseabl
             async for data in source:
                 await target.send_all(data)
             await target.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             nursery.cancel_scope.cancel()
 
     async with one, other, trio.open_nursery() as nursery:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
-from typing import TYPE_CHECKING, TypeVar, final
+from typing import TYPE_CHECKING, final
 
 from chronosdb.wal import layout
 from chronosdb.wal.disk import BLOCK_BYTES, full_disk_is_clean, replace_file
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from chronosdb.testing.random_source import Random
 
-T = TypeVar("T")
 
 # The device's write unit. The sectors of a larger write may persist in any order.
 SECTOR_BYTES = 512
@@ -484,7 +483,7 @@ class MemoryDisk:
         self._pending_names.append(changes)
 
 
-def _move_names(names: dict[str, T], source: str, target: str) -> None:
+def _move_names[T](names: dict[str, T], source: str, target: str) -> None:
     for path in [path for path in names if layout.parent(path) == source]:
         names[target + path.removeprefix(source)] = names.pop(path)
 

@@ -187,7 +187,7 @@ class MemoryNetwork:
             theirs.overheard = recorder.node_sent
         try:
             await listener.queue.send(theirs)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             raise ConnectionRefusedError("the node has stopped listening") from None
         return ours
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, Protocol, final
+from typing import Any, Final, Protocol, final, override
 
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
-from typing_extensions import override
 
 from chronosdb.client.runtime.contexts import awaited_by
 

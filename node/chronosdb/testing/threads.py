@@ -7,19 +7,15 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import TypeVar, TypeVarTuple, final
+from typing import final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.runtime.disk.async_fsync import OnEnded
 from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.testing.memory_disk import PowerCut
 from chronosdb.wal.disk import File
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 def _no_delay() -> float:
@@ -44,7 +40,7 @@ class InlineThreads(Threads):
         self._commit = trio.CancelScope()
 
     @override
-    async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         await trio.lowlevel.checkpoint()
         with trio.CancelScope(shield=True) as scope:
             self._running.add(scope)
@@ -84,7 +80,7 @@ class InlineThreads(Threads):
         return True
 
     @override
-    async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run_urgent[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         if self._held or self.delay_s is not _no_delay:
             return await self.run(function, *args)
         return function(*args)

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import heapq
-from typing import Generic, TypeVar
-
-T = TypeVar("T", int, tuple[int, int])
 
 
-class LazyHeap(Generic[T]):
+class LazyHeap[T: (int, tuple[int, int])]:
     """A min-heap with lazy deletion.
 
     A discarded item leaves the heap when it reaches the top, or when discarded items outnumber live

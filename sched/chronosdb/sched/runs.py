@@ -9,7 +9,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from itertools import islice, pairwise
-from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import numpy as np
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-V = TypeVar("V")
 
 Run: TypeAlias = tuple[int, int]
 
@@ -233,7 +232,7 @@ class _NoRuns(RunSet):
 NO_RUNS: Final[RunSet] = _NoRuns()
 
 
-class RunMap(_Runs, Generic[V]):
+class RunMap[V](_Runs):
     """A map from disjoint integer ranges to values; iterating yields `(start, stop, value)`."""
 
     __slots__ = ("_values",)

@@ -58,7 +58,7 @@ class Defaulted:
 @dataclasses.dataclass
 class Tree:
     cents: NewType("Cents", PositiveInt)
-    children: "list[Tree] | None" = None
+    children: list[Tree] | None = None
 
 
 class Keyed(TypedDict):
@@ -79,7 +79,7 @@ class Loose(BaseModel):
 
 @pydantic.dataclasses.dataclass
 class Unresolved:
-    other: "Missing"  # noqa: F821
+    other: Missing  # noqa: F821
 
 
 @pytest.mark.parametrize(

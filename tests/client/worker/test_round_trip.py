@@ -8,7 +8,7 @@ import warnings
 from decimal import Decimal
 from itertools import count
 from random import Random
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 import pydantic
@@ -138,12 +138,9 @@ def test_a_handler_gets_what_was_published_unless_it_breaks_a_constraint(first):
                 assert not decode(payload_of(None, [bad])), seed
 
 
-T = TypeVar("T")
-
-
-class Box(msgspec.Struct, Generic[T]):
+class Box[T](msgspec.Struct):
     items: list[T]
-    inner: "Box[T] | None" = None
+    inner: Box[T] | None = None
 
 
 @dataclasses.dataclass

@@ -92,7 +92,7 @@ def _fix_up_manifest(data: bytes, random: Random) -> bytes:
     """Change a value in a manifest and recompute its checksum."""
     try:
         body = mutate_json(json.dumps(json.loads(data)["manifest"]).encode(), random)
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return data
     return b'{"format":1,"sha256":"%s","manifest":%s}' % (sha256(body).hexdigest().encode(), body)
 

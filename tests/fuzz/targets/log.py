@@ -130,7 +130,7 @@ def _find_all(log: Log) -> None:
         for asked in {0, 1, most // 2, most - 1, most, most + 1}:
             try:
                 find(asked)
-            except (CorruptRecord, OutOfRange):
+            except CorruptRecord, OutOfRange:
                 continue
 
 
@@ -143,7 +143,7 @@ def _check_appendable(disk: MemoryDisk, end_lsn: int) -> None:
         log.append([draft])
         log.sync()
         log.close()
-    except (ValueError, OverflowError, struct.error):
+    except ValueError, OverflowError, struct.error:
         return  # A crafted header can put offsets or times at their maximum.
     again = Log.open(disk, _DIRECTORY, _OPTIONS, log_id=None)
     records = list(again.scan())

@@ -115,7 +115,7 @@ def _raft_message(data: bytes) -> Feature:
     """Check that a Raft message is valid or raises BadMessageError."""
     try:
         plain = msgpack.unpackb(data)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return None
     if not isinstance(plain, dict):
         return None

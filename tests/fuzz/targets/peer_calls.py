@@ -37,7 +37,7 @@ def _fix_up_call(data: bytes, random: Random) -> bytes:
         kind, number, ok, body = msgpack.unpackb(data)
         if random.random() < 0.5 and kind == 1:
             return msgpack.packb([1, number, ok, mutate_message(body, random)])
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return data
     return mutate_message(data, random)
 

@@ -137,7 +137,7 @@ def _with_proof(hello: bytes) -> bytes:
     """Return a hello frame followed by its valid proof."""
     try:
         challenge = InboundHandshake(_ACCEPTOR, _PEER_LIST, _NONCES[1]).challenge(hello[4:])
-    except (BadFrame, Refused):
+    except BadFrame, Refused:
         challenge = b""
     mac = _mac(_SECRET, "dialler", _transcript(hello[4:], challenge))
     return hello + framed(msgpack.packb([Proof.__struct_config__.tag, mac]))

@@ -81,7 +81,7 @@ def _timing(data: bytes) -> Feature:
     try:
         pattern = CronPattern(standard_cron(_text(data)))
         is_valid = next(pattern.matches(_local(2030)), None) is not None
-    except (InvalidArgument, RecurrenceError):
+    except InvalidArgument, RecurrenceError:
         is_valid = False
     try:
         with warnings.catch_warnings(action="ignore", category=ScheduleWarning):
@@ -238,7 +238,7 @@ def _fix_up_line(data: bytes, random: Random) -> bytes:
         fields = json.loads(data.split(b"\n")[0])
         fields[random.choice(list(fields))] = random.choice(_JSON_VALUES)
         return json.dumps(fields).encode() + b"\n" + data[:40]
-    except (ValueError, TypeError, IndexError, RecursionError):
+    except ValueError, TypeError, IndexError, RecursionError:
         return data
 
 

@@ -123,7 +123,7 @@ def mutate_message(data: bytes, random: Random) -> bytes:
     """Change one value inside a msgpack message, keeping the encoding valid."""
     try:
         plain = msgpack.unpackb(data, strict_map_key=False)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return data
     return changed(plain, random, data)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -20,7 +20,6 @@ from tests.support.raw_client import RawClient, event
 pytestmark = pytest.mark.long
 
 PARTITIONS = 6
-A = TypeVar("A", bound=m.Message)
 
 
 async def call(nodes: Cluster, node: str, kind: type[m.Message], *fields: Any) -> Any:
@@ -32,7 +31,7 @@ async def call(nodes: Cluster, node: str, kind: type[m.Message], *fields: Any) -
         await client.close()
 
 
-async def reply_to(client: RawClient, request: int, kind: type[A]) -> A:
+async def reply_to[A: m.Message](client: RawClient, request: int, kind: type[A]) -> A:
     reply = await client.reply(request)
     assert isinstance(reply, kind)
     return reply

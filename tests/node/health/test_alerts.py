@@ -36,7 +36,7 @@ async def scrape(machines):
     for name, machine in machines.machines.items():
         try:
             status, text = await http_get(machine.http, "/metrics")
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             continue
         pages[name] = text if status == 200 else None
     return pages

@@ -31,7 +31,7 @@ async def set_paused(client: RawClient, *, paused: bool) -> None:
     while True:
         try:
             await client.call(m.PauseSchedule, "s", paused)
-        except (Overloaded, Timeout):
+        except Overloaded, Timeout:
             await trio.sleep(0.1)
         else:
             return

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from contextlib import suppress
 from errno import EMFILE, ENFILE
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout
 from chronosdb.wal.copying import read_whole_records
@@ -38,8 +38,6 @@ if TYPE_CHECKING:
 _READ_BYTES = 4096
 # Limit on rebuilt indexes waiting to be stored. The index of a 512 MB segment takes 4 MB.
 _REBUILT_MAX = 16
-
-Found = TypeVar("Found")
 
 
 class LogReader:
@@ -280,7 +278,7 @@ class LogReader:
         self._closed = True
         self.close_files()
 
-    def _find_in_view(self, find: Callable[[View], Found]) -> Found:
+    def _find_in_view[Found](self, find: Callable[[View], Found]) -> Found:
         """Run a lookup on the current snapshot of the log's segment list.
 
         If the lookup fails while the log is being truncated, retry with a new snapshot.
@@ -446,7 +444,9 @@ class LogReader:
         lsn = base_lsn + pos - SEGMENT_HEADER_BYTES
         return self._with_file(base_lsn, lsn, lambda file: file.pread(n, pos))
 
-    def _with_file(self, base_lsn: int, lsn: int, operation: Callable[[File], Found]) -> Found:
+    def _with_file[Found](
+        self, base_lsn: int, lsn: int, operation: Callable[[File], Found]
+    ) -> Found:
         # Look the file up for each read, so that a slow scan does not keep it open.
         if self._closed:
             raise LogClosed(f"log {self.directory} is closed")

@@ -163,7 +163,7 @@ def _unpacked(packed: bytes) -> bytes:
         lengths = struct.unpack_from(f"<{2 * runs}H", packed, _BLOCK.size)
         data = packed[_BLOCK.size + 4 * runs :]
         rest = BytesIO(zlib.decompress(data, _RAW, BLOCK_BYTES) if is_deflated else data)
-    except (struct.error, zlib.error):
+    except struct.error, zlib.error:
         return b""
     if sum(lengths) > BLOCK_BYTES:
         return b""

@@ -153,7 +153,7 @@ class ReadableLog:
         try:
             items = self._reader.repair_region(lsn, end_is_lost=False).items
             return next(item.next_lsn for item in items if item.next_lsn > lsn)
-        except (UnreadableRecord, OSError):  # the rest of the file is unreadable
+        except UnreadableRecord, OSError:  # the rest of the file is unreadable
             return view.end(view.at(lsn)).lsn
 
     def gaps_near(self, lsn: int) -> list[Gap]:
@@ -173,7 +173,7 @@ class ReadableLog:
         try:
             region = self._reader.repair_region(lsn, end_is_lost=True)
             header = region.sectors.pread(HEADER_BYTES, file_position(region.start.lsn, lsn))
-        except (CorruptRecord, OutOfRange, OSError):
+        except CorruptRecord, OutOfRange, OSError:
             return False
         return is_header_of(header, raw)
 

@@ -33,5 +33,5 @@ def read_sidecar(
     path = layout.sidecar_path(directory, base_lsn)
     try:
         return SparseIndex.decode(disk.read_file(path), base_lsn, interval_bytes)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None

@@ -88,7 +88,7 @@ def cert(
 def _previous_hosts(path: Path) -> tuple[str, ...]:
     try:
         return tuple(hosts_of(path.read_bytes()))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         raise click.UsageError(
             f"there is no certificate {path} to renew; pass --host for a node, or --client."
         ) from None

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, override
 
 import anyio
 import click
 from click.shell_completion import CompletionItem, get_completion_class
 from click.types import StringParamType
-from typing_extensions import override
 
 from chronosdb.client import ChronosError, Client
 from chronosdb.client.cli.context import app_of

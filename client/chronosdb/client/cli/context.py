@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, Protocol
 
 import anyio
 import click
@@ -16,9 +16,6 @@ from chronosdb.client import Client, connect
 from chronosdb.client.cli.output import Output
 from chronosdb.client.cli.values import Seconds
 from chronosdb.common.credentials import Credentials
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _META: Final = "chronosdb.client.cli."
 
@@ -46,7 +43,7 @@ class App:
     connect: Connect = connect
     output: Output = field(default_factory=Output)
 
-    def run(self, task: Callable[[Client], Awaitable[T]], *, backend: str = "trio") -> T:
+    def run[T](self, task: Callable[[Client], Awaitable[T]], *, backend: str = "trio") -> T:
         """Connect to the server, run `task` with the client and return its result."""
         credentials = self.credentials.connect_arguments()
 
@@ -57,7 +54,7 @@ class App:
         return anyio.run(body, backend=backend)
 
 
-def pass_app(command: Callable[Concatenate[App, P], T]) -> Callable[P, T]:
+def pass_app[**P, T](command: Callable[Concatenate[App, P], T]) -> Callable[P, T]:
     """Decorate a command function to receive the current `App` as its first argument."""
 
     @functools.wraps(command)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -27,8 +27,6 @@ from chronosdb.client.cli.values import (
 )
 from chronosdb.wire.tasks import check_task
 
-F = TypeVar("F", bound=Callable[..., object])
-
 
 @click.group(cls=Group)
 def dlq() -> None:
@@ -38,7 +36,7 @@ def dlq() -> None:
     """
 
 
-def _filter_options(command: F) -> F:
+def _filter_options[F: Callable[..., object]](command: F) -> F:
     """Add the options that filter dead letters. Each is named as in `DeadLetters.list`."""
     time: dict[str, Any] = {"metavar": "TIME", "callback": parsed_by(cli_bound)}
     for option in (
@@ -58,7 +56,7 @@ def _filter_options(command: F) -> F:
     return command
 
 
-def _selection_options(command: F) -> F:
+def _selection_options[F: Callable[..., object]](command: F) -> F:
     """Add the arguments and options that select dead letters."""
     for choice in (
         click.option("--all", "everything", is_flag=True, help="Select all dead letters."),

@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 from msgspec.structs import asdict
@@ -34,8 +34,6 @@ from chronosdb.common.bulk import OVERDUE_CHOICES, Overdue, check_cancel_id
 from chronosdb.wire.tasks import check_task
 from chronosdb.wire.times import parse_delay_ms
 
-F = TypeVar("F", bound=Callable[..., object])
-
 _LEFT_ALONE: Final = {
     "overdue": "overdue (see --overdue)",
     "replaced": "replaced",
@@ -52,7 +50,7 @@ def pending() -> None:
     """List, move, cancel and restore events; stop running jobs."""
 
 
-def _filter_options(command: F) -> F:
+def _filter_options[F: Callable[..., object]](command: F) -> F:
     """Add the options that select pending events."""
     time = parsed_by(cli_bound)
     for option in (

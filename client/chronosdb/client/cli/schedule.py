@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -26,8 +26,6 @@ from chronosdb.client.cli.values import (
 )
 from chronosdb.wire.units import format_duration, parse_duration_ms
 
-F = TypeVar("F", bound=Callable[..., object])
-
 _CATCH_UPS: Final = ("all", "latest", "none")
 
 
@@ -36,7 +34,7 @@ def schedule() -> None:
     """Manage recurring events (cron or fixed interval)."""
 
 
-def _rule_options(command: F) -> F:
+def _rule_options[F: Callable[..., object]](command: F) -> F:
     """Add the options that define a recurrence rule."""
     time = parsed_by(cli_bound)
     for option in (

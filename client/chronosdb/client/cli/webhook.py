@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -15,8 +15,6 @@ from chronosdb.client.cli.time_options import cli_start, tz_option
 from chronosdb.client.cli.values import Seconds, format_time, parsed_by, struct_json
 from chronosdb.client.cli.webhook_files import read_headers, read_secret
 from chronosdb.wire.units import format_duration
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _SETTINGS = (
     ("--concurrency", int, "N", "Most calls in progress.  [default: 16]"),
@@ -35,11 +33,11 @@ _SETTINGS = (
 )
 
 
-def _names(command: F) -> F:
+def _names[F: Callable[..., Any]](command: F) -> F:
     return click.argument("topic")(click.argument("group")(command))
 
 
-def _settings(command: F) -> F:
+def _settings[F: Callable[..., Any]](command: F) -> F:
     for flag, kind, metavar, text in reversed(_SETTINGS):
         command = click.option(flag, type=kind, metavar=metavar, help=text)(command)
     return command

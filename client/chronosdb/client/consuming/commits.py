@@ -132,7 +132,7 @@ class CommitSender:
         try:
             if merged.parts:
                 merged.outcome = await self._send(merged.parts, is_early=is_early, is_merged=True)
-        except (_Refused, LeaseLost):
+        except _Refused, LeaseLost:
             merged.outcome = None
         except ChronosError as error:
             merged.outcome = to_failed(error)

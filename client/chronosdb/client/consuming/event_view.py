@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -32,11 +32,8 @@ class Columns(Protocol):
         """The publish time of each event in epoch ms, as an int64 array."""
 
 
-C = TypeVar("C", bound=Columns)
-
-
 # One is created per event, so use a cheap msgspec struct without GC tracking.
-class EventView(msgspec.Struct, Generic[C], eq=False, gc=False):
+class EventView[C: Columns](msgspec.Struct, eq=False, gc=False):
     """The fields common to delivered and replayed events, decoded on access."""
 
     _chunk: C

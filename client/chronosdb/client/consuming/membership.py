@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from anyio.abc import TaskGroup
@@ -33,8 +33,6 @@ from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, LeaseLost, Timeout
 from chronosdb.wire.limits import MAX_EXTEND_MS
-
-T = TypeVar("T")
 
 #: How long `leave` waits for the nodes to confirm.
 LEAVE_S: Final = 2.0
@@ -183,7 +181,7 @@ class Membership:
             for reply in replies:
                 await _confirmed(reply)
 
-    async def retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Call `attempt` until it succeeds or the request timeout passes.
 
         The topic's partition leaders are looked up again between attempts.

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 from anyio.abc import TaskGroup
@@ -30,7 +30,6 @@ from chronosdb.wire.messages import ReleaseCause
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Each nack is a request. This limit leaves capacity for other requests on the connection.
 _NACKS_IN_FLIGHT: Final = 4096
@@ -357,7 +356,7 @@ class Settlement:
             return []
         return [one for one in part.events() if one.was_left_behind(holder)]
 
-    async def _with_leases(
+    async def _with_leases[T](
         self,
         slices: Sequence[Slice],
         attempt: Callable[[], Awaitable[T]],

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeAlias
 
 import anyio
 from anyio.abc import TaskGroup
@@ -36,9 +36,6 @@ from chronosdb.wire.errors import (
     Overloaded,
     Timeout,
 )
-
-R = TypeVar("R", bound=m.Message)
-T = TypeVar("T")
 
 #: The refresh interval while a partition has no leader.
 LEADER_POLL_S: Final = 0.25
@@ -65,7 +62,7 @@ class Sequencer(Protocol):
     ) -> SentRequest | None:
         """Do as `Cluster.start`."""
 
-    async def finish(
+    async def finish[R: m.Message](
         self,
         partition: Partition,
         make_request: RequestFactory,
@@ -106,7 +103,9 @@ class Cluster:
 
     # ---- requests ----------------------------------------------------------------------------
 
-    async def call(self, request: m.Request[R], partition: Partition | None = None) -> R:
+    async def call[R: m.Message](
+        self, request: m.Request[R], partition: Partition | None = None
+    ) -> R:
         """Send a request with retries, and return its response.
 
         A `PartitionRequest` goes to its partition's leader. Another request goes to the leader of
@@ -122,14 +121,16 @@ class Cluster:
             return await self.finish(partition, request.numbered, None, request.expected())
         return await self._on_any_node(request, lambda connection: connection.call(request))
 
-    async def call_each(self, requests: Sequence[m.PartitionRequest[R]]) -> list[R]:
+    async def call_each[R: m.Message](self, requests: Sequence[m.PartitionRequest[R]]) -> list[R]:
         """Pipeline small requests of one kind to their leaders; see `call_all`."""
         if not requests:
             return []
         addressed = ((Partition(one.topic, one.partition), one.numbered, 1) for one in requests)
         return await self.call_all(addressed, requests[0].expected(), IN_FLIGHT)
 
-    async def call_compatible(self, level: int, request: m.Request[R], older: m.Request[R]) -> R:
+    async def call_compatible[R: m.Message](
+        self, level: int, request: m.Request[R], older: m.Request[R]
+    ) -> R:
         """Send a request to any node, or `older` if that node lacks feature level `level`."""
         return await self._on_any_node(
             older, lambda to: to.call(request if to.welcome.feature_level >= level else older)
@@ -178,7 +179,7 @@ class Cluster:
 
         return await self._on_any_node(request, once)
 
-    async def _on_any_node(
+    async def _on_any_node[T](
         self, request: m.Message, once: Callable[[Connection], Awaitable[T]]
     ) -> T:
         """Call `once` with a connection to any node that supports `request`, with retries.
@@ -201,7 +202,7 @@ class Cluster:
                 self._nodes.avoid(tried)
             raise
 
-    async def call_all(
+    async def call_all[R: m.Message](
         self,
         requests: Iterable[tuple[Partition, RequestFactory, int]],
         expected: type[R],
@@ -373,7 +374,7 @@ class Cluster:
 
     # ---- attempts ----------------------------------------------------------------------------
 
-    async def response(
+    async def response[R: m.Message](
         self,
         partition: Partition,
         target: Connection,
@@ -423,7 +424,7 @@ class Cluster:
             return await self.connection(partition)
         return None
 
-    async def finish(
+    async def finish[R: m.Message](
         self,
         partition: Partition,
         make_request: RequestFactory,
@@ -453,7 +454,7 @@ class Cluster:
 
         return await self.retry.run(attempt, partial(self.pause, partition), spent_s)
 
-    async def _attempt(
+    async def _attempt[R: m.Message](
         self,
         partition: Partition,
         make_request: RequestFactory,
@@ -493,7 +494,7 @@ class Cluster:
         return "" if leader == tried else leader
 
 
-async def _outcome(
+async def _outcome[R: m.Message](
     sent_request: SentRequest | None, expected: type[R], until_s: float
 ) -> R | ChronosError | None:
     """Wait for a request's response or error without retrying it; None if it was not sent."""

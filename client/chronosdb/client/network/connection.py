@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import anyio
 from anyio.abc import ByteStream
@@ -35,8 +35,6 @@ from chronosdb.wire.errors import (
     ProtocolError,
 )
 from chronosdb.wire.frames import LENGTH_BYTES
-
-R = TypeVar("R", bound=m.Message)
 
 READ_BYTES: Final = 256 * 1024
 WRITE_BYTES: Final = 256 * 1024
@@ -179,7 +177,7 @@ class Connection:
                 raise
         return reply
 
-    async def call(self, request: m.Request[R]) -> R:
+    async def call[R: m.Message](self, request: m.Request[R]) -> R:
         """Send a request once, and return its response; see `ResponseFuture.wait`."""
         return await self.send_request(request.numbered).wait(request.expected())
 

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import anyio
 
 from chronosdb.client.runtime.errors import to_error
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.messages import Answer, Failed
-
-R = TypeVar("R")
 
 
 class ResponseFuture:
@@ -61,7 +58,7 @@ class ResponseFuture:
         """The response, if it has arrived."""
         return self._response
 
-    async def wait(self, expected: type[R]) -> R:
+    async def wait[R](self, expected: type[R]) -> R:
         """Wait for the response and return it.
 
         Raises:

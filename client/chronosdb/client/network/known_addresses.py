@@ -53,6 +53,6 @@ def address_of(text: str) -> Address | None:
     """Parse an address advertised by a node; return None if it is invalid."""
     try:
         [address] = parse_addresses(text)
-    except (InvalidArgument, ValueError):
+    except InvalidArgument, ValueError:
         return None
     return address

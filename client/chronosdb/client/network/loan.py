@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import anyio
 from anyio.abc import ByteStream
@@ -29,8 +29,6 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost
 from chronosdb.wire.frames import LENGTH_BYTES
 from chronosdb.wire.unreadable import UNREADABLE
-
-R = TypeVar("R", bound=m.Answer)
 
 #: How long a borrower waits for its response, and so how long it can hold up other requests.
 BORROW_S: Final = 0.01
@@ -111,7 +109,7 @@ class Loan:
 
     # ---- in any thread -----------------------------------------------------------------------
 
-    def call(self, request: m.Request[R]) -> R | ResponseFuture | None:
+    def call[R: m.Answer](self, request: m.Request[R]) -> R | ResponseFuture | None:
         """Send a request that has the number of `reply`, and return its response.
 
         Return None if nothing was sent. Return `reply` if the loop must finish the request.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import anyio
 from anyio.lowlevel import current_token
@@ -17,8 +17,6 @@ from anyio.lowlevel import current_token
 from chronosdb.client.network.transfers import Transfers
 from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.wire.errors import ChronosError, ConnectionLost, NotLeader, Timeout
-
-T = TypeVar("T")
 
 #: Errors after which the attempt may still have succeeded.
 _UNKNOWN: Final = (ConnectionLost, Timeout, NotLeader)
@@ -61,7 +59,7 @@ class Retry:
         """Return an infinite sequence of backoff delays in seconds."""
         return self.backoff.delays_s(self.unit)
 
-    async def run(
+    async def run[T](
         self, attempt: Callable[[], Awaitable[T]], pause: Pause = sleep, spent_s: float = 0
     ) -> T:
         """Call `attempt` until it succeeds, and return its result. `spent_s` shortens the timeout.

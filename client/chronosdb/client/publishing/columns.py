@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.wire import Event, encode_columns
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.routing import group_by_partition
-
-T = TypeVar("T")
 
 #: Frame limits, exceeded only by a single large event. The node commits frame by frame, so larger
 #: frames would only add latency.
@@ -182,7 +180,7 @@ def _named(message_ids: Sequence[str | None], new_ids: IdGenerator) -> Sequence[
     return [next(fresh) if name is None else name for name in message_ids]
 
 
-def picked(column: Sequence[T], indices: Sequence[int]) -> Sequence[T]:
+def picked[T](column: Sequence[T], indices: Sequence[int]) -> Sequence[T]:
     """Return the items of a list at the given indices, which must be sorted.
 
     An empty list stands for a field that no event uses, and is returned unchanged.

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import anyio
 
@@ -30,8 +30,6 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.messages.events import OUT_OF_ORDER
 
-R = TypeVar("R", bound=m.Message)
-T = TypeVar("T")
 #: A `PublishMany` that takes an `order`.
 _Publish: TypeAlias = Callable[..., Awaitable[list[PublishResult]]]
 
@@ -76,7 +74,7 @@ class OrderedBatch:
             self._has_failed = True
             raise
 
-    def track(self, requests: Iterable[T], partitions: int) -> Iterator[T]:
+    def track[T](self, requests: Iterable[T], partitions: int) -> Iterator[T]:
         """Yield the requests for a topic of that many partitions, then let the next batch follow."""
         self._partitions = partitions
         self._began_s = anyio.current_time()
@@ -106,7 +104,7 @@ class OrderedBatch:
         self._first_attempts.append((partition, first))
         return first
 
-    async def finish(
+    async def finish[R: m.Message](
         self,
         partition: Partition,
         make_request: RequestFactory,

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 #: How many partitions get a long request at a time. A node runs 16 for one connection, and stops
 #: reading from it beyond that.
 PARTITIONS_AT_ONCE: Final = 12
 
 
-async def each(
+async def each[T, R](
     run: Callable[[T], Awaitable[R]], items: Sequence[T], limit: int = PARTITIONS_AT_ONCE
 ) -> list[R]:
     """Call `run` with each item, at most `limit` at a time, and return the results in order.

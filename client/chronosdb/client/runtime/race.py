@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final
 
 import anyio
 
 from chronosdb.client.runtime.extra_tries import ExtraTries
 
-T = TypeVar("T")
-E = TypeVar("E", bound=Exception)
-
 #: The head start of each IP address of a name over the next, as in Happy Eyeballs.
 _STAGGER_S: Final = 0.25
 
-Attempt: TypeAlias = Callable[[], Awaitable[T]]
+type Attempt[T] = Callable[[], Awaitable[T]]
 #: Begins an attempt, and returns an event that is set if it fails.
-_Start: TypeAlias = Callable[[Attempt[T]], anyio.Event]
+type _Start[T] = Callable[[Attempt[T]], anyio.Event]
 
 
-class Race(Generic[T, E]):
+class Race[T, E: Exception]:
     """One race between attempts that fail with `kind`.
 
     `discard` closes a connection that came second. If all attempts fail, `explain` gets their errors

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-class Registry(list[T]):
+class Registry[T](list[T]):
     """A list whose items are removed through the function that `add` returns."""
 
     def add(self, item: T) -> Callable[[], None]:

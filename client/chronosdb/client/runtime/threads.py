@@ -10,11 +10,9 @@ from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
 from queue import SimpleQueue
 from selectors import BaseSelector
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from anyio.lowlevel import current_token
-
-T = TypeVar("T")
 
 #: Waits are cut into intervals. Windows handles Ctrl-C only between them, and gevent reports a
 #: wait without a timeout as a deadlock.
@@ -134,7 +132,7 @@ def loop_clock() -> Callable[[], float]:
     return cast("Callable[[], float]", sys.modules["trio"].lowlevel.current_clock().current_time)
 
 
-class Promise(Generic[T]):
+class Promise[T]:
     """A result that one thread provides and other threads wait for. The first outcome counts."""
 
     __slots__ = ("_value", "_waiters", "done", "error")

@@ -10,7 +10,7 @@ from contextlib import (
     contextmanager,
 )
 from functools import cached_property
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import anyio
 
@@ -20,8 +20,6 @@ from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.threads import has_cooperative_threads
 from chronosdb.client.sync.portal import Call, Portal
 from chronosdb.client.sync.selector import SharedSelector
-
-T = TypeVar("T")
 
 #: Read-ahead limits of an iterator, in items and in payload bytes.
 _AHEAD: Final = 256
@@ -64,7 +62,7 @@ class Bridge:
         else:
             self._selector.defer(callback)
 
-    def decide(
+    def decide[T](
         self, choose: Callable[[T | None], T | None], apply: Callable[[T], None]
     ) -> T | None:
         """Try to make a decision for the event loop; see `SharedSelector.decide`."""
@@ -74,7 +72,7 @@ class Bridge:
         """Schedule `callback` on the event loop without waiting. Safe in a signal handler."""
         self._portal.soon(callback)
 
-    def call(self, function: Callable[[], Awaitable[T]]) -> T:
+    def call[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Run `function` on the event loop, and return its result or raise its exception."""
         call = Call(function)
         try:
@@ -85,7 +83,7 @@ class Bridge:
                 self.soon(call.cancel)
 
     @contextmanager
-    def enter(
+    def enter[T](
         self, manager: AbstractAsyncContextManager[T], *, complete_on_close: bool = False
     ) -> Iterator[T]:
         """Wrap an async context manager as a blocking one.
@@ -108,7 +106,7 @@ class Bridge:
         else:
             block.exit(None)
 
-    def iterate(self, items: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
+    def iterate[T](self, items: Callable[[], AsyncIterator[T]]) -> Iterator[T]:
         """Wrap an async iterator as a blocking one, closing it if the caller stops early."""
         with self.enter(_read_ahead(items)) as reader:
             while ready := self.call(reader.take):
@@ -117,7 +115,7 @@ class Bridge:
             raise reader.error
 
 
-class _Block(Generic[T]):
+class _Block[T]:
     """An `async with` block that another thread enters and exits.
 
     One task holds it open in between, because a cancel scope must be entered and exited by the same
@@ -176,7 +174,7 @@ class _Block(Generic[T]):
 
 
 @asynccontextmanager
-async def _read_ahead(items: Callable[[], AsyncIterator[T]]) -> AsyncIterator[_ReadAhead[T]]:
+async def _read_ahead[T](items: Callable[[], AsyncIterator[T]]) -> AsyncIterator[_ReadAhead[T]]:
     """Read an iterator in a background task."""
     reader = _ReadAhead(items)
     with reader.send, reader.receive:
@@ -185,7 +183,7 @@ async def _read_ahead(items: Callable[[], AsyncIterator[T]]) -> AsyncIterator[_R
             yield reader
 
 
-class _ReadAhead(Generic[T]):
+class _ReadAhead[T]:
     """A bounded read-ahead buffer between an async iterator and a consuming thread."""
 
     def __init__(self, items: Callable[[], AsyncIterator[T]]) -> None:

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import anyio
 from anyio.abc import TaskGroup
@@ -24,10 +24,8 @@ from chronosdb.client.runtime.errors import client_closed, client_forked
 from chronosdb.client.runtime.seams import this_thread
 from chronosdb.client.runtime.threads import Promise, call_as_asyncio, loop_scheduler
 
-T = TypeVar("T")
 
-
-class Call(Generic[T]):
+class Call[T]:
     """One call of an async function on behalf of another thread."""
 
     __slots__ = ("_function", "_scope", "is_cancelled", "result")

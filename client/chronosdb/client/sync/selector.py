@@ -12,13 +12,9 @@ from __future__ import annotations
 import selectors
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias, TypeVar
-
-from typing_extensions import override
+from typing import Any, Final, TypeAlias, override
 
 from chronosdb.client.runtime.threads import has_greenlets
-
-T = TypeVar("T")
 
 #: While threads keep leaving work, the loop looks for it this often, and they need not wake it.
 _POLL_S: Final = 0.001
@@ -50,7 +46,7 @@ class SharedSelector(selectors.DefaultSelector):
         self._deferred.append(callback)
         self._notify()
 
-    def decide(
+    def decide[T](
         self, choose: Callable[[T | None], T | None], apply: Callable[[T], None]
     ) -> T | None:
         """Make a decision from the loop's state, which the loop applies before it does anything else.

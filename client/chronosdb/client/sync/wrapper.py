@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial, wraps
-from typing import Concatenate, Generic, ParamSpec, TypeVar
+from typing import Concatenate
 
 from chronosdb.client.sync.bridge import Bridge
 
-C = TypeVar("C")
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-class SyncWrapper(Generic[C]):
+class SyncWrapper[C]:
     """Base class for blocking wrappers of async client objects."""
 
     def __init__(self, bridge: Bridge, wrapped: C) -> None:
@@ -29,7 +25,7 @@ class SyncWrapper(Generic[C]):
         return self.__wrapped
 
 
-def blocking(
+def blocking[C, **P, T](
     method: Callable[Concatenate[C, P], Awaitable[T]],
 ) -> Callable[Concatenate[SyncWrapper[C], P], T]:
     """Wrap an async method as a blocking method."""
@@ -41,7 +37,7 @@ def blocking(
     return call
 
 
-def streaming(
+def streaming[C, **P, T](
     method: Callable[Concatenate[C, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[SyncWrapper[C], P], Iterator[T]]:
     """Wrap a method that returns an async iterator so that it returns a blocking one."""

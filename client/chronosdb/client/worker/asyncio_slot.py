@@ -6,10 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from typing import Any
+from typing import Any, override
 
 import anyio
-from typing_extensions import override
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from itertools import takewhile
-from typing import Any
+from typing import Any, override
 
 import anyio
-from typing_extensions import override
 
 from chronosdb.client.runtime.contexts import drive
 from chronosdb.client.worker import internals

@@ -79,7 +79,7 @@ class Constraints:
             with warnings.catch_warnings():  # pydantic would warn of the alias too.
                 warnings.simplefilter("ignore")
                 validate = pydantic_adapter(annotated).validate_python
-        except (TypeError, RuntimeError, sys.modules["pydantic"].PydanticUserError):
+        except TypeError, RuntimeError, sys.modules["pydantic"].PydanticUserError:
             self.unenforced += map(repr, rules)
             return inner
         return lambda value: validate(inner(value))

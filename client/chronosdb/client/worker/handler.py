@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias
 
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.worker.signature import Source
@@ -66,10 +66,9 @@ class CallReport:
 #: `function(job, call_next)`. Both functions are `async def`, or neither is.
 Middleware: TypeAlias = Callable[[Job, Callable[[], Any]], object]
 Invoke: TypeAlias = Callable[[Delivery], Awaitable[object]]
-T = TypeVar("T")
 
 
-def with_middleware(
+def with_middleware[T](
     invoke: Callable[[Any], T], handler: Handler, middleware: Sequence[Middleware]
 ) -> Callable[[Any], T]:
     """Return a function that calls `invoke(event)` inside `middleware`, the first outermost.

@@ -7,7 +7,7 @@ import math
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
@@ -32,9 +32,6 @@ from chronosdb.wire.choices import Mode
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time
 from chronosdb.wire.limits import WORKER_BUFFER
-
-F = TypeVar("F", bound=Callable[..., object])
-M = TypeVar("M", bound=Middleware)
 
 _MAX_CONCURRENCY: Final = 10_000
 #: The limit of timeouts and grace periods.
@@ -90,7 +87,7 @@ class Worker:
         self._middleware: list[Middleware] = []
         self._supervisors: list[Supervisor] = []
 
-    def handler(
+    def handler[F: Callable[..., object]](
         self,
         topic: str,
         *,
@@ -196,7 +193,7 @@ class Worker:
 
         return register
 
-    def middleware(self, function: M) -> M:
+    def middleware[M: Middleware](self, function: M) -> M:
         """Register `function(job, call_next)` to run around every call of a handler.
 
         `call_next()` runs the later middleware and then the handler, and raises TimeoutError if

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import partial, wraps
 from itertools import count
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, cast
 
 from kombu.exceptions import ChannelError
 from kombu.message import Message
@@ -35,7 +35,6 @@ from chronosdb.contrib.task_identity import split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 #: The property that identifies a publish. kombu passes the same properties again when it retries.
@@ -58,7 +57,7 @@ class Declared(NamedTuple):
     consumer_count: int = 0
 
 
-def _noting_outages(method: Method) -> Method:
+def _noting_outages[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a method to report its failures to the broker; see `Broker.check`."""
 
     @wraps(method)

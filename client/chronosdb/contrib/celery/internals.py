@@ -65,7 +65,7 @@ def missing_names() -> list[str]:
     for name in NAMES:
         try:
             resolve_name(name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             missing.append(name)
     return missing
 

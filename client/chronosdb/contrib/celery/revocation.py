@@ -96,7 +96,7 @@ class Revocations:
                     name = note.payload.decode(errors="replace")
                     self._token = note.token
                     self._noted[name] = max(self._noted.pop(name, 0), note.published_ts)
-            except (NotFound, InvalidArgument):  # The topic is missing, or was created anew.
+            except NotFound, InvalidArgument:  # The topic is missing, or was created anew.
                 self._token = None
             for name in list(islice(self._noted, max(0, len(self._noted) - _NOTES_MAX))):
                 del self._noted[name]

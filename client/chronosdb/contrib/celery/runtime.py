@@ -12,10 +12,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
-from typing import Final, TypeVar
-
-T = TypeVar("T")
-R = TypeVar("R")
+from typing import Final
 
 _THREADS: Final = 32
 
@@ -50,7 +47,7 @@ def start_daemon(function: Callable[[], None], name: str) -> None:
     threading.Thread(target=function, name=name, daemon=True).start()
 
 
-def run_each(function: Callable[[T], R], items: Sequence[T]) -> list[R]:
+def run_each[T, R](function: Callable[[T], R], items: Sequence[T]) -> list[R]:
     """Call a function that waits for requests with each item, many at a time."""
     # Once the main thread has ended, as in an `atexit` function, a pool accepts no work.
     if len(items) <= 1 or not threading.main_thread().is_alive():

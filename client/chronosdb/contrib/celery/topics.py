@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from chronosdb.client import Conflict, NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.names import GROUP
-
-T = TypeVar("T")
 
 #: A queue's finished tasks can be looked up for a day. Unfinished ones are kept however old they are.
 RETENTION_MS: Final = 24 * 3_600_000
@@ -37,7 +35,7 @@ def group_mode(db: SyncClient, topic: str) -> str | None:
     return next((group.mode for group in db.groups(topic) if group.name == GROUP), None)
 
 
-def or_create(use: Callable[[], T], create: Callable[[], object]) -> T:
+def or_create[T](use: Callable[[], T], create: Callable[[], object]) -> T:
     """Call `use`. If its topic is missing, call `create` and then `use` again."""
     with suppress(NotFound):
         return use()

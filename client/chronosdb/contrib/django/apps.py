@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 
 from django.apps import AppConfig
 from django.db import connections
 from django.db.models.signals import pre_migrate
-from typing_extensions import override
 
 from chronosdb.contrib import outbox
 from chronosdb.contrib.django.backend import ChronosBackend

@@ -38,7 +38,7 @@ async def cancel_async_tasks(job: Job, call_next: Callable[[], Awaitable[object]
     CANCELLER.set(canceller := Canceller(job))
     try:
         await call_next()
-    except (TimeoutError, asyncio.CancelledError):
+    except TimeoutError, asyncio.CancelledError:
         await canceller.interrupt()
         raise
 

@@ -6,12 +6,11 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 from django.db import Error, connections
 from django.test import TestCase, override_settings
 from django.utils import timezone, translation
-from typing_extensions import override
 
 from chronosdb.client import ConnectionLost
 from chronosdb.client.sync import SyncDelivery

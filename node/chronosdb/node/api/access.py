@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, override
 
 from msgspec import Struct
-from typing_extensions import override
 
 from chronosdb.wire.errors import AuthError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from chronosdb.node.api.access import Action, Kind, Permission, Policy, Principal, Resource
 from chronosdb.node.api.backend import Backend
@@ -19,10 +19,8 @@ from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
-T = TypeVar("T")
-
 #: A completion callback.
-Done: TypeAlias = Callable[[T | ChronosError], None]
+type Done[T] = Callable[[T | ChronosError], None]
 #: The slow part of a request. The caller must run it, and may do so alongside later requests.
 Work: TypeAlias = Callable[[], Awaitable[None]]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.backend import Backend
@@ -14,8 +14,7 @@ from chronosdb.node.broker.router import SCAN, Traffic
 from chronosdb.node.partition.partition import Partition
 from chronosdb.wire import messages as m
 
-Q = TypeVar("Q", bound=m.Call[Any])
-Handler: TypeAlias = Callable[[Backend, Partition, Q], Awaitable[m.Message]]
+type Handler[Q: m.Call[Any]] = Callable[[Backend, Partition, Q], Awaitable[m.Message]]
 
 
 class LeaderRequest(NamedTuple):
@@ -30,7 +29,7 @@ class LeaderRequest(NamedTuple):
 LEADER_REQUESTS: Final[dict[type[m.Call[Any]], LeaderRequest]] = {}
 
 
-def on_leader(
+def on_leader[Q: m.Call[Any]](
     name: str,
     kind: type[Q],
     action: Action,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -21,8 +21,6 @@ from chronosdb.raft.offline import encode_view
 from chronosdb.wal import CorruptRecord, Log, OutOfRange
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict, NotFound, Overloaded
-
-T = TypeVar("T")
 
 _PAGE_BYTES: Final = 2 * 1024 * 1024
 #: Worker threads that all backups share; the others stay free for commits.
@@ -119,7 +117,7 @@ class Exporter:
     def _leader(self, name: m.LogName) -> Partition:
         return self._broker.partition(name.topic, name.partition)
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         async with self._limiter:
             return await self._heavy.run(work)
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -64,7 +64,6 @@ from chronosdb.wire.letters import SUFFIX
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: How long the deletion of a topic waits for its files to be removed. The removal then goes on alone.
 _REMOVAL_WAIT_S: Final = 1.0
@@ -141,7 +140,7 @@ class Broker:
             raise no_topic(name, "; create it first (create_topic)")
         return info
 
-    async def lookup(self, find: Callable[[], T]) -> T:
+    async def lookup[T](self, find: Callable[[], T]) -> T:
         """Run the metadata lookup `find`; on NotFound, catch up with the Raft leader and retry.
 
         Raises:
@@ -480,7 +479,7 @@ class Broker:
         """
         await self.run_shielded(partial(self._delete_topic, info))
 
-    async def run_shielded(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def run_shielded[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` in a broker task, shielded from the caller's cancellation.
 
         A client that disconnects must not leave an operation half done.
@@ -607,7 +606,7 @@ def _log_warnings(info: TopicInfo, given: Mapping[str, int], reset: Sequence[str
         logger.warning("%s", warning)
 
 
-async def _reply_with(
+async def _reply_with[T](
     work: Callable[[], Awaitable[T]], reply: Callable[[T | ChronosError], None]
 ) -> None:
     try:

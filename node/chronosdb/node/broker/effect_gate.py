@@ -10,13 +10,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection
-from typing import TypeVar, final
+from typing import final
 
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import TopicInfo
 from chronosdb.wire.errors import Overloaded
-
-T = TypeVar("T")
 
 
 @final
@@ -31,7 +29,7 @@ class EffectGate:
         """Tell whether a transaction with effects on a topic is admitted and not answered yet."""
         return self._writing[topic] > 0
 
-    def submit(
+    def submit[T](
         self,
         targets: Collection[TopicInfo],
         submit: Callable[[Callable[[T], None]], None],

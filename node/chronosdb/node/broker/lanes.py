@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
 from chronosdb.node.runtime.concurrency.signal import Signal
 
-Key = TypeVar("Key")
-Lane = TypeVar("Lane")
 
-
-class Lanes(dict[Key, Lane]):
+class Lanes[Key, Lane](dict[Key, Lane]):
     """The open lanes. Invariant: each has a task, or is in `_unstarted`."""
 
     def __init__(self) -> None:

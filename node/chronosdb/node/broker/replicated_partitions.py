@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Sequence
-from typing import Final
+from typing import Final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.common.advice import SEE_STATUS
 from chronosdb.node.broker.opener import PartitionOpener

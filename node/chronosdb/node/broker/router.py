@@ -27,10 +27,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded, Timeout
 
-R = TypeVar("R", bound=m.Message)
 R_co = TypeVar("R_co", bound=m.Message, covariant=True)
-Q = TypeVar("Q", bound=m.Call[Any])
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -111,7 +108,7 @@ class Topics(Protocol):
         """Open partitions on first use. Raises ChronosError."""
         ...
 
-    async def lookup(self, find: Callable[[], T]) -> T:
+    async def lookup[T](self, find: Callable[[], T]) -> T:
         """Run a metadata lookup, and repeat it on the latest metadata if it raises NotFound."""
         ...
 
@@ -135,7 +132,7 @@ class Router:
         self.serve(m.Publish, self._publish, INTERNAL)
         self.serve(m.Change, _change)
 
-    def serve(
+    def serve[Q: m.Call[Any]](
         self,
         kind: type[Q],
         handler: Callable[[Partition, Q], Awaitable[m.Message]],
@@ -155,7 +152,7 @@ class Router:
         self._routes[kind] = _Route(handler, traffic, response or kind.response)
         self._fanout.serve(kind, from_peer)
 
-    async def call(
+    async def call[R: m.Message](
         self, request: Routable[R], traffic: Traffic | None = None, *, forward: bool = True
     ) -> R:
         """Run a request on its partition's leader. `traffic` overrides the class of its kind.
@@ -177,7 +174,7 @@ class Router:
             return await self.forward(request, traffic or route.traffic)
         return cast("R", await route.handler(partition, request))
 
-    async def forward(self, request: Routable[R], traffic: Traffic) -> R:
+    async def forward[R: m.Message](self, request: Routable[R], traffic: Traffic) -> R:
         """Send a request to the other node that leads its partition. Raises ChronosError."""
         message = cast("m.Message", request)
         if type(message) not in _BASE_REQUESTS:
@@ -195,7 +192,7 @@ class Router:
             why = f"{error.message}; node {leader} leads {where}: {FAILOVER_ADVICE}"
             raise Timeout(why, details=error.details) from None
 
-    async def request(
+    async def request[R: m.Message](
         self, node: str, message: m.Message, response: type[R], traffic: Traffic
     ) -> R:
         """Send a request to a node, within the limits of `traffic`; see `Fanout.request`."""
@@ -315,7 +312,7 @@ def _address(request: Routable[Any]) -> tuple[str, int, int]:
     return request.topic, request.partition, getattr(request, "partitions", 0)
 
 
-async def await_callback_in_time(
+async def await_callback_in_time[T](
     submit: Callable[[Callable[[T | ChronosError], None]], None], nbytes: int = 0
 ) -> T:
     """Call `submit` with a callback, and wait for the result passed to that callback.

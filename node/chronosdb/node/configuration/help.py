@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, override
 
 import click
-from typing_extensions import override
 
 #: The options that most nodes need, in the order in which the help shows them.
 _USUAL: Final = (

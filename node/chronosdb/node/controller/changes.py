@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -34,8 +34,6 @@ logger = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 2.0
 #: One stale change fails its whole batch, so the others are retried without it.
 _ATTEMPTS: Final = 2
-
-T = TypeVar("T")
 
 
 async def alter(metadata: Metadata, changes: Sequence[PartitionChange]) -> None:
@@ -76,7 +74,7 @@ async def _submit(metadata: Metadata, command: Command) -> None:
             logger.info("controller command %s failed: %s", type(command).__name__, error)
 
 
-def in_batches(make: Callable[[tuple[T, ...]], Command], items: Sequence[T]) -> list[Command]:
+def in_batches[T](make: Callable[[tuple[T, ...]], Command], items: Sequence[T]) -> list[Command]:
     """Split items into commands that fit the metadata's count and size limits."""
     size = PARTITION_CHANGES_MAX
     while True:

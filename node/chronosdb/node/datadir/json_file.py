@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -19,10 +19,9 @@ class HasFormat(Protocol):
         """The version of the file's format."""
 
 
-F = TypeVar("F", bound=HasFormat)
-
-
-def read_json_file(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], known: int) -> F | None:
+def read_json_file[F: HasFormat](
+    disk: Disk, path: str, decoder: msgspec.json.Decoder[F], known: int
+) -> F | None:
     """Decode a versioned JSON file, or return None if it does not exist.
 
     Raises:

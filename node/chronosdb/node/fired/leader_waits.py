@@ -12,10 +12,9 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Final, TypeAlias, final
+from typing import Final, TypeAlias, final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.fired.short_waits import ShortWait

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Final, final
-
-from typing_extensions import override
+from typing import Final, final, override
 
 from chronosdb.node.fired.outcomes import settled_state, status_of, with_status
 from chronosdb.node.fired.stories import encode_event

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from chronosdb.common.reuse import LATE_CALL_MS
 from chronosdb.node.fired import id_history
@@ -24,8 +24,6 @@ from chronosdb.wire.effects import Effects, Terms, Verb
 from chronosdb.wire.errors import InvalidArgument
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class _Call(NamedTuple):
@@ -42,7 +40,7 @@ class Superseder:
     def __init__(self, withdrawer: Withdrawer) -> None:
         self._withdrawer = withdrawer
 
-    async def write(
+    async def write[T](
         self,
         leader: Partition,
         effects: Sequence[Effects],

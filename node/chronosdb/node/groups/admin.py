@@ -17,7 +17,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -49,8 +49,6 @@ _UNLOCK_TIMEOUT_MS: Final = 1_000
 #: Time allowed for changing all partitions, including failovers.
 _CHANGE_TIMEOUT_S: Final = 8.0
 _FORCE_HINT: Final = ", or use force to redeliver events to them"
-
-R = TypeVar("R", bound=m.Message)
 
 
 class GroupAdmin:
@@ -309,7 +307,7 @@ class GroupAdmin:
             self._consumers.locks.check_held(key, lock_id)
             yield
 
-    async def _request_leaders(
+    async def _request_leaders[R: m.Message](
         self,
         topic: str,
         request: Callable[[list[int]], m.Message],
@@ -341,7 +339,7 @@ class GroupAdmin:
             covered = count
         return replies
 
-    async def _collect(self, request: m.Message, response: type[R]) -> dict[str, R]:
+    async def _collect[R: m.Message](self, request: m.Message, response: type[R]) -> dict[str, R]:
         """Send a request to all nodes and return the responses; raise only if all of them fail."""
         replies = await self._fanout.request_all(request, response)
         found = {node: r for node, r in replies.items() if not isinstance(r, ChronosError)}

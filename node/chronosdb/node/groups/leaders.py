@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -14,10 +14,8 @@ from chronosdb.wire.errors import ChronosError, Overloaded
 
 _RETRY_S: Final = 0.2
 
-R = TypeVar("R", bound=m.Message)
 
-
-async def request_leaders(
+async def request_leaders[R: m.Message](
     fanout: Fanout,
     topic: Callable[[], TopicInfo],
     request: Callable[[list[int]], m.Message],

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
-from typing import Protocol
-
-from typing_extensions import override
+from typing import Protocol, override
 
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.raft import ClusterView

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.groups.unstarted import Unstarted
 from chronosdb.node.partition.delivering.group import Group

@@ -58,9 +58,9 @@ def read_manifest(disk: Disk, directory: str) -> Manifest | None:
     try:
         data = disk.read_file(layout.join(directory, _MANIFEST))
         return _DECODER.decode(data)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError:
         return Manifest("", 0, 0)
 
 

@@ -213,7 +213,7 @@ class Finalizer:
                 error = await self._cluster.calls.request(
                     node, _PIN_METHOD, bytes([self._supported])
                 )
-        except (RpcFailed, trio.TooSlowError):
+        except RpcFailed, trio.TooSlowError:
             raise Timeout(f"node {node} did not confirm the new feature level; try again") from None
         if error:
             raise Overloaded(error.decode(errors="replace"))

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar, TypeVarTuple
 
 import trio
 
@@ -96,10 +95,6 @@ class Found:
     moved_ms: int | None
     #: Whether it is beyond the dedup window, and found only because it is unfinished.
     is_old: bool = False
-
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 class Partition:
@@ -668,7 +663,7 @@ class Partition:
         """Return read access to the committed log and its views, for replays and reports."""
         return History(self._log, self.events.bulk, self._committer, self._state)
 
-    async def read(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def read[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call a function that reads the views, such as `find`, without freezing the event loop.
 
         Raises:

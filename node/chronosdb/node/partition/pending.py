@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -30,8 +30,6 @@ from chronosdb.raft import FeatureLevel
 from chronosdb.wal import ViewsCorrupt
 from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
 from chronosdb.wire.tasks import task_of
-
-T = TypeVar("T")
 
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
 _STEP_MIN: Final = 256
@@ -175,7 +173,7 @@ async def _count_scanned(
     return total
 
 
-async def _read_timers(partition: Partition, read: Callable[[], T]) -> T:
+async def _read_timers[T](partition: Partition, read: Callable[[], T]) -> T:
     """Read snapshots of the timers, as one step of heavy work."""
     try:
         return await partition.events.bulk.in_thread(read)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import trio
 
@@ -35,8 +35,6 @@ RESPONSE_TIMEOUT_MS: Final = 3_000
 #: Space reserved in a frame for the RPC envelope.
 _CALL_BYTES: Final = 4096
 
-A = TypeVar("A", bound=m.Message)
-Q = TypeVar("Q", bound=m.Message)
 Handler = Callable[[str, Any], Awaitable[m.Message]]
 
 
@@ -65,12 +63,14 @@ class Fanout:
         known = self._view().nodes.get(node)
         return known is None or not known.has_left
 
-    def serve(self, kind: type[Q], handler: Callable[[str, Q], Awaitable[m.Message]]) -> None:
+    def serve[Q: m.Message](
+        self, kind: type[Q], handler: Callable[[str, Q], Awaitable[m.Message]]
+    ) -> None:
         """Register `handler(sender, message)` for requests of type `kind`."""
         assert kind not in self._handlers, kind
         self._handlers[kind] = handler
 
-    async def request(
+    async def request[A: m.Message](
         self,
         node: str,
         message: m.Message,
@@ -111,13 +111,13 @@ class Fanout:
                 return _expected(node, response_type, f.decode_response(node, body))
         raise Timeout(f"node {node} did not answer within {within_ms} ms; try again")
 
-    async def request_all(
+    async def request_all[A: m.Message](
         self, message: m.Message, response_type: type[A], *, within_ms: int = RESPONSE_TIMEOUT_MS
     ) -> dict[str, A | ChronosError]:
         """Send a request to all unfenced nodes concurrently; return each response or error."""
         return await self.each(self.nodes(), message, response_type, within_ms=within_ms)
 
-    async def each(
+    async def each[A: m.Message](
         self,
         nodes: list[str],
         message: m.Message,
@@ -174,7 +174,7 @@ class Fanout:
                 response = await self._dispatch(peer, envelope.message)
             except ChronosError as error:
                 return _failed(error)
-            except (OSError, RaftError):
+            except OSError, RaftError:
                 raise  # A failed disk stops the node.
             except Exception:
                 # As in the front ends, a bug that one client's request hits must not stop the node.
@@ -191,7 +191,7 @@ def _check_size(body: bytes) -> None:
         raise InvalidArgument(f"a message of {len(body)} bytes is too large to send between nodes")
 
 
-def _expected(node: str, kind: type[A], response: m.Message) -> A:
+def _expected[A: m.Message](node: str, kind: type[A], response: m.Message) -> A:
     match response:
         case m.Failed():
             raise error_from_wire(

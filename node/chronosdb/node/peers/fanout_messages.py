@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import operator
 from functools import reduce
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, get_args
 
 import msgspec
 from msgspec import Meta, Struct
@@ -51,8 +51,6 @@ from chronosdb.wire.messages.dead_letters import LetterIds
 from chronosdb.wire.messages.events import Acks, RequestToken
 from chronosdb.wire.messages.transactions import AllEffects
 from chronosdb.wire.unreadable import UNREADABLE
-
-T = TypeVar("T")
 
 #: Identifies one group change, from lock to unlock. Starts with a node name.
 LockId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=300)]
@@ -684,7 +682,7 @@ def decode_response(node: str, body: bytes) -> m.Message:
     return _decoded(_response_decoder, node, body)
 
 
-def _decoded(decoder: msgspec.msgpack.Decoder[T], node: str, body: bytes) -> T:
+def _decoded[T](decoder: msgspec.msgpack.Decoder[T], node: str, body: bytes) -> T:
     try:
         return decoder.decode(body)
     except UNREADABLE as error:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import hmac
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated, Final, Protocol, TypeAlias, TypeVar
+from typing import Annotated, Final, Protocol, TypeAlias
 
 import msgspec
 from msgspec import Meta
@@ -342,7 +342,6 @@ class InboundHandshake:
         return msgspec.msgpack.encode(Verdict(refusal, reason, mac))
 
 
-_T = TypeVar("_T")
 _HELLO = msgspec.msgpack.Decoder(Hello)
 _CHALLENGE: msgspec.msgpack.Decoder[Challenge | Rejection] = msgspec.msgpack.Decoder(
     Challenge | Rejection
@@ -353,7 +352,7 @@ _VERDICT: msgspec.msgpack.Decoder[Verdict | Rejection] = msgspec.msgpack.Decoder
 )
 
 
-def _decoded(frame: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:
+def _decoded[T](frame: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
     try:
         return decoder.decode(frame)
     except UNREADABLE as error:

@@ -331,7 +331,7 @@ class Link:
                 keys = await self._handshake(stream, reader, secret, protocol)
         except BadFrame as error:
             raise _NotOpened(f"{address} is not a ChronosDB peer port: {error}") from None
-        except (trio.TooSlowError, trio.BrokenResourceError):
+        except trio.TooSlowError, trio.BrokenResourceError:
             raise _NotOpened(f"{address} did not finish the handshake") from None
         name = "first connection" if protocol == PROTOCOL else "connection for large messages"
         return _Connection(name, stream, reader, keys)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, override
 
 import msgspec
-from typing_extensions import override
 
 from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.peers.handshake import PeerValidator, Refusal

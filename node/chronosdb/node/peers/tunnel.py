@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import call
-from typing import Final, final
+from typing import Final, final, override
 
 import msgspec
 import trio
-from typing_extensions import override
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer
 from chronosdb.node.runtime.loop.poller import Defer

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.frontends.http import forwarded

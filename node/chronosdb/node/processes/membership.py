@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import trio
 
@@ -20,7 +20,6 @@ from chronosdb.wire import messages as m
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 #: Waits until worker 1 has served, and connects to it.
 Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Client]]
 
@@ -180,7 +179,7 @@ class Membership:
 
         await self._ask(action, repeat)
 
-    async def _ask(self, action: str, requests: Callable[[Client], Awaitable[T]]) -> T:
+    async def _ask[T](self, action: str, requests: Callable[[Client], Awaitable[T]]) -> T:
         logged = ""
         while True:
             try:

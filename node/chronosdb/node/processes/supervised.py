@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
+from typing import override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.app.node import Node, StartedNode

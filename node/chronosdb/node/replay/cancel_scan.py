@@ -6,10 +6,9 @@ number in it, from 1. A scan resumes from a time and a mark, so a client never c
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 import numpy as np
-from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored import records

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 import numpy as np
-from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored.page import Page

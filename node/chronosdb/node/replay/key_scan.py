@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 import numpy as np
 from msgspec.structs import replace
-from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.reading.key_search import FOUND_MAX

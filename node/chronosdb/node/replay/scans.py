@@ -6,10 +6,9 @@ Both orders follow the log, so a scan's state is one increasing offset or positi
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, override
 
 import numpy as np
-from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored import records

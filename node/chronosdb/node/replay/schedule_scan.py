@@ -14,10 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 import numpy as np
-from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.index.index_file import IndexFile, UnusableIndex

@@ -84,7 +84,7 @@ class DepartureCheck:
             replicas = topic.replicas[identity.partition]
             with trio.fail_after(_TIMEOUT_S):
                 lost_lsn = await self._first_lost(identity, replicas, epoch, committed_lsn)
-        except (WalError, OSError, trio.TooSlowError):
+        except WalError, OSError, trio.TooSlowError:
             move = save_as_tail
             lost_lsn = 0
         else:

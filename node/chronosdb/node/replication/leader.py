@@ -15,10 +15,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica, append_synced
 from chronosdb.node.partition.partition import Partition
@@ -39,7 +38,6 @@ logger = logging.getLogger(__name__)
 
 #: How often a leader that was elected while its node starts checks whether the time is known yet.
 _CLOCK_POLL_S: Final = 0.02
-T = TypeVar("T")
 
 #: Time for a transfer target to catch up, and again for its election.
 _TRANSFER_S: Final = 1.0
@@ -326,7 +324,7 @@ class Leadership(Replication, LeaderEpoch):
             await applier.apply_up_to(self.log.end_lsn)
         self._check()
 
-    async def _change_log(self, change: Callable[[], T]) -> T:
+    async def _change_log[T](self, change: Callable[[], T]) -> T:
         """Run `change` in a thread while holding the log's lock."""
         async with self._plan.log_lock:
             return await self._plan.env.threads.run(change)

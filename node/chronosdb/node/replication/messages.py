@@ -6,7 +6,7 @@ One request covers many partitions. Its response has one result per item, in the
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Annotated, Any, Final, TypeAlias, TypeVar
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
@@ -211,8 +211,6 @@ class RecordResponse(Struct, frozen=True, array_like=True):
     raw: bytes
 
 
-T = TypeVar("T")
-
 encode = msgspec.msgpack.Encoder().encode
 
 
@@ -227,7 +225,7 @@ class _Decoders(dict[type, "msgspec.msgpack.Decoder[Any]"]):
 _decoders: Final = _Decoders()
 
 
-def decode(body: bytes, kind: type[T]) -> T:
+def decode[T](body: bytes, kind: type[T]) -> T:
     """Decode a message of type `kind`.
 
     Raises:

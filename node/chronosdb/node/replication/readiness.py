@@ -18,6 +18,6 @@ async def could_lead(calls: RpcEndpoint, request: TransferRequest) -> bool:
     with trio.move_on_after(_TIMEOUT_S):
         try:
             return decode(await calls.request(request.to, "ready", encode(request)), bool)
-        except (RpcFailed, BadMessage):  # older versions lack this RPC
+        except RpcFailed, BadMessage:  # older versions lack this RPC
             return True
     return False

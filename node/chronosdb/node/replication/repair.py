@@ -303,7 +303,7 @@ def serve_record(
     try:
         # Only a single record takes several pieces, so each of them is cut from the same bytes.
         raw = log.raw(item.lsn, min(item.max_bytes, piece_bytes))
-    except (OutOfRange, CorruptRecord, LogClosed):
+    except OutOfRange, CorruptRecord, LogClosed:
         raw = b""
     stop = item.skip + piece_bytes
     piece = raw[item.skip : stop]
@@ -357,7 +357,7 @@ async def repair_closed(
     run = plan.env.threads.run
     try:
         log = await run(_open_for_repair, plan)
-    except (LogCorrupt, LogMissing, DiskFull):  # not repairable by record, or not now
+    except LogCorrupt, LogMissing, DiskFull:  # not repairable by record, or not now
         return False
     # An earlier record may have become corrupt meanwhile.
     lsn = log.recovery.end_lsn if log.recovery.corruption else first_corrupt_lsn(corruption)
@@ -369,7 +369,7 @@ async def repair_closed(
         mine = await run(extent_around, log, lsn)
         await run(forget_removal, plan.store)  # The copy may hold erased bytes.
         return await repairer.repair(plan.identity, replicas, log, mine, lsn=lsn, lock=lock)
-    except (CorruptRecord, OutOfRange, OSError):  # the preceding record is unreadable too
+    except CorruptRecord, OutOfRange, OSError:  # the preceding record is unreadable too
         return False
     finally:
         await run(log.close)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -53,8 +53,6 @@ from chronosdb.wal import DiskFull, Log
 
 logger = logging.getLogger(__name__)
 
-Q = TypeVar("Q")
-A = TypeVar("A")
 
 #: Appends that write to their logs at the same time, bypassing the journal.
 _CONCURRENCY: Final = 32
@@ -462,7 +460,7 @@ class ReplicaManager:
                 replica.leadership.lease_changed()
 
 
-def _method(kind: type[Q], work: Callable[[Q], Awaitable[A]]) -> Method:
+def _method[Q, A](kind: type[Q], work: Callable[[Q], Awaitable[A]]) -> Method:
     """Wrap a typed handler as an RPC method. An invalid request gets an empty response."""
 
     async def method(peer: str, body: bytes) -> bytes:
@@ -485,7 +483,7 @@ async def _position(want: tuple[Replica, int]) -> tuple[int, int, int, int, Trus
     )
 
 
-async def _each_with_timeout(
+async def _each_with_timeout[Q, A](
     work: Callable[[Q], Awaitable[A]], requests: Sequence[Q], late: A
 ) -> list[A]:
     """Run `work` on all requests concurrently, and return the results in order.

@@ -17,7 +17,7 @@ from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec import Struct
@@ -43,7 +43,6 @@ from chronosdb.wal import CorruptRecord, LogClosed, OutOfFiles, OutOfRange
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Concurrent requests per peer.
 _CALLS_MAX: Final = 4
@@ -330,7 +329,7 @@ class Sender:
             )
         follower.failed()
 
-    def _request(
+    def _request[T](
         self, method: str, request: Struct, kind: type[T], done: Callable[[T | None], None]
     ) -> None:
         """Send a request, and call `done` with its response, or None on failure or timeout."""

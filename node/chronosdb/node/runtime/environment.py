@@ -15,10 +15,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
-from typing import Final, Protocol, TypeVar, TypeVarTuple
+from typing import Final, Protocol, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb import wal
 from chronosdb.client.runtime.names import DENIED_KEEP_S, NODE_NAMES, Names
@@ -39,8 +38,6 @@ from chronosdb.wal.disk import File
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 #: How long an answer of `resolve` stands in for a slow lookup. Unlike a peer, a user's host may not
 #: prove who it is, so an old address must not be used for long.
@@ -52,11 +49,11 @@ Listeners = Sequence[trio.abc.Listener[Stream]]
 class Threads(Protocol):
     """Runs blocking work, such as an fsync or a LevelDB batch, off the event loop."""
 
-    async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
         ...
 
-    async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run_urgent[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function` as `run` does, but ahead of the calls that wait for a thread."""
         ...
 

@@ -6,7 +6,7 @@ says, whatever has become of the schedule since.
 
 from __future__ import annotations
 
-from typing_extensions import override
+from typing import override
 
 from chronosdb.node.schedules.schedule import Plan
 from chronosdb.raft import OverdueRuns, ScheduleInfo

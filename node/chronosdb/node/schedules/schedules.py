@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from itertools import islice, takewhile
-from typing import Final, TypeAlias, TypeVar, cast, get_args
+from typing import Final, TypeAlias, cast, get_args
 
 import msgspec
 import trio
@@ -69,7 +69,6 @@ _SEARCH_TURN_S: Final = 0.001
 #: Only changes this recent are finished.
 _RECENT_MS: Final = 60_000
 
-A = TypeVar("A", bound=m.Message)
 _Request: TypeAlias = m.PutSchedule | m.PauseSchedule | m.DeleteSchedule | m.TriggerSchedule
 
 
@@ -500,7 +499,7 @@ class Schedules:
         fired = takewhile(lambda occurrence: outcomes[occurrence] == "already_fired", upcoming)
         return max(fired, default=now_ms)
 
-    async def _on_leader(
+    async def _on_leader[A: m.Message](
         self, request: _Request, caller: ScheduleCaller | None, response: type[A]
     ) -> A:
         """Make a change on the Raft leader, which may be this node.

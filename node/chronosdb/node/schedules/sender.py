@@ -73,7 +73,7 @@ class OccurrenceSender:
         for some in _batches(rows):
             try:
                 await self._send(topic, index, some)
-            except (Conflict, InvalidArgument):  # One event is at fault, or segments are small.
+            except Conflict, InvalidArgument:  # One event is at fault, or segments are small.
                 await self._send_singly(topic, index, some)
 
     async def _send(self, topic: str, index: int, rows: Sequence[Row]) -> None:

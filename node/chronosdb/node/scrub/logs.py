@@ -66,7 +66,7 @@ class LogScrubber:
                         self._throttle.charge(next_lsn - lsn)
                         self.scrubbed_bytes += next_lsn - lsn
                         on_progress(lsn := next_lsn)
-        except (LogClosed, OutOfRange):
+        except LogClosed, OutOfRange:
             return False
         except OSError as error:
             logger.warning("partition %s: cannot scrub the log now: %s", _name(target), error)

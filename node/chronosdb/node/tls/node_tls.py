@@ -7,9 +7,9 @@ import ssl
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from typing import override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.common.tls import TlsSession
 from chronosdb.node.configuration.config import Config

@@ -8,10 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import call
-from typing import Final, final
+from typing import Final, final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.common.tls import TlsSession, is_tls
 from chronosdb.node.runtime.loop.poller import Defer

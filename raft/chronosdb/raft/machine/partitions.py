@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from chronosdb.raft.limits import REPLICAS_MAX, REPLICAS_TOTAL_MAX
 from chronosdb.raft.machine.commands import Move, PartitionChange
 from chronosdb.raft.machine.names import quoted
 from chronosdb.raft.machine.view import NO_LEADER, TopicInfo
-
-T = TypeVar("T")
 
 
 def change_problem(
@@ -161,7 +158,7 @@ def _targets(
     return targets if any(targets) else ()
 
 
-def _with(column: tuple[T, ...], changes: Mapping[int, T]) -> tuple[T, ...]:
+def _with[T](column: tuple[T, ...], changes: Mapping[int, T]) -> tuple[T, ...]:
     after = list(column)
     for p, value in changes.items():
         after[p] = value

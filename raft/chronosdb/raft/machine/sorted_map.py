@@ -5,18 +5,13 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice
-from typing import Final, Generic, TypeVar
-
-from typing_extensions import override
-
-K = TypeVar("K", bound=str | tuple[str, str])
-V = TypeVar("V")
+from typing import Final, override
 
 #: A leaf splits above this size. A change copies one leaf and the list of leaves.
 _LEAF_MAX: Final = 256
 
 
-class SortedMap(Mapping[K, V], Generic[K, V]):
+class SortedMap[K: str | tuple[str, str], V](Mapping[K, V]):
     """A B-tree of two levels. Deriving or comparing versions costs per change, not per item."""
 
     __slots__ = ("_bounds", "_leaves", "_size")

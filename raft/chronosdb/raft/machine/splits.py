@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from chronosdb.raft import limits
 from chronosdb.raft.machine.commands import AdvanceSplit, BeginSplit, CommitSplit, SplitCommand
@@ -25,8 +25,6 @@ from chronosdb.raft.machine.view import (
 )
 
 REASON_CHARS_MAX: Final = 1024
-
-T = TypeVar("T")
 
 
 def count_problem(topic: TopicInfo, partitions: int) -> str | None:
@@ -151,6 +149,6 @@ def _committed(
     )
 
 
-def _rotated(items: tuple[T, ...], steps: int) -> tuple[T, ...]:
+def _rotated[T](items: tuple[T, ...], steps: int) -> tuple[T, ...]:
     at = steps % len(items) if items else 0
     return items[at:] + items[:at]

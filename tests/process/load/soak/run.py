@@ -165,7 +165,7 @@ async def _watch(
             for name, pid in pids.items():
                 try:
                     readings[name] = gauges_of(pid)
-                except (FileNotFoundError, ProcessLookupError):
+                except FileNotFoundError, ProcessLookupError:
                     outcome.problems.append(f"{name} has exited; see its log")
                     return
             for number, name in enumerate(FOUNDERS):

@@ -69,7 +69,7 @@ async def _import(app: App, topic: str, file: EventFile, importer: Importer) -> 
     except (Failure, ChronosError, OSError) as error:
         code, message = outcome(error)
         raise Failure(f"{message}. {importer.rerun_advice}", code) from None
-    except (KeyboardInterrupt, anyio.get_cancelled_exc_class()):
+    except KeyboardInterrupt, anyio.get_cancelled_exc_class():
         app.output.note(importer.rerun_advice)
         raise
     if skipped := importer.counts.skipped:

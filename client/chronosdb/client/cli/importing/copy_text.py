@@ -66,6 +66,6 @@ def _byte(escape: re.Match[bytes]) -> bytes:
 def _is_json(text: str) -> bool:
     try:
         json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 from operator import attrgetter
-from typing import Final, TypeAlias, TypeVar, TypeVarTuple
+from typing import Final, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -22,8 +22,6 @@ from chronosdb.wire.text import quoted
 from chronosdb.wire.times import MissingZone, is_now, parse_delay_ms, parse_time_ms
 from chronosdb.wire.unreadable import json_problem
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 _Scalar: TypeAlias = int | float | str | None
 
 _NULL: Final = Raw(b"null")
@@ -148,7 +146,7 @@ def parse_page(text: str) -> Page | None:
     """Parse a JSON object as a page; return None if it is not a valid one."""
     try:
         return _decode_page(text)
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return None
 
 
@@ -181,7 +179,7 @@ def _reshaped(text: str, options: ReadOptions) -> str:
     ).decode()
 
 
-def _decoded(decode: Callable[[str, ReadOptions], T], text: str, options: ReadOptions) -> T:
+def _decoded[T](decode: Callable[[str, ReadOptions], T], text: str, options: ReadOptions) -> T:
     """Call `decode`, and explain its errors."""
     try:
         return decode(text, options)
@@ -276,7 +274,7 @@ def _compact(value: Raw) -> bytes:
     return msgspec.json.format(bytes(value), indent=-1)
 
 
-def _field(name: str, parse: Callable[[*Ts], T], *args: *Ts) -> T:
+def _field[*Ts, T](name: str, parse: Callable[[*Ts], T], *args: *Ts) -> T:
     """Call `parse(*args)`, and add the field's name to any error."""
     try:
         return parse(*args)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from itertools import accumulate
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, override
 
 import click
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
@@ -25,7 +25,6 @@ from prometheus_client.core import (
     Metric,
 )
 from prometheus_client.registry import Collector
-from typing_extensions import override
 
 from chronosdb.client import CallReport
 from chronosdb.client.cli.exits import Failure

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,8 +18,6 @@ from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_ACCOUNT_BYTES, MAX_TIME_MS
 from chronosdb.wire.messages import RoleInfo, TokenInfo, UserInfo, encode
 from chronosdb.wire.text import quoted
-
-T = TypeVar("T")
 
 #: Two records of the maximum size fit into a page, and a page into a control frame.
 _PAGE_BYTES: Final = 2 * MAX_ACCOUNT_BYTES
@@ -149,7 +147,7 @@ class Accounts:
         await self._metadata.propagate()
 
 
-def page(accounts: Mapping[str, T], after: str) -> list[T]:
+def page[T](accounts: Mapping[str, T], after: str) -> list[T]:
     """Return as many of the users or roles that sort after `after` as fit into one response."""
     found = []
     nbytes = 0

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from chronosdb.node.api.access import Action, Needs, Permission, Policy, Principal
 from chronosdb.node.api.auth.audit import Refusals

@@ -77,7 +77,7 @@ class GuardedOperations(BaseSession):
                 continue
             try:
                 found = try_read(self._broker.partition(topic, index).find, message_id)
-            except (NotLeader, Overloaded, ReadNeeded):
+            except NotLeader, Overloaded, ReadNeeded:
                 unchecked.append(m.Get(NO_REQUEST, topic, index, message_id))
                 continue
             if found is not None and found.state is EventState.PENDING:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -43,13 +43,11 @@ __all__ = [
     "TallyTasks",
 ]
 
-R = TypeVar("R", bound=m.Message)
-
 
 class LeaderOperations(BaseSession):
     """The `Session` method for all `LEADER_REQUESTS`."""
 
-    async def on_leader(self, request: Routable[R]) -> R:
+    async def on_leader[R: m.Message](self, request: Routable[R]) -> R:
         """Validate, authorize and run a request. If another node leads, see `forwards`."""
         message = cast("m.Call[Any]", request)
         if hasattr(message, "user"):  # A client cannot choose on whose behalf it stops a job.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Final, Protocol, Self
+from typing import Final, Protocol, Self, override
 
 from rich.console import Console, Group
 from rich.live import Live
@@ -13,7 +13,6 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
-from typing_extensions import override
 
 from chronosdb.client import Delivery
 from chronosdb.client.cli.output import printable

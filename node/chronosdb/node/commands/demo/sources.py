@@ -87,7 +87,7 @@ def _read_text(path: Path) -> str:
         content = path.read_bytes()
         if path.suffix == ".gz":
             content = gzip.decompress(content)
-    except (OSError, EOFError, zlib.error):
+    except OSError, EOFError, zlib.error:
         return ""
     return content.decode(errors="replace")
 
@@ -107,5 +107,5 @@ def _epoch_ms(parse: Callable[[], dt.datetime]) -> int | None:
     """Call `parse` to get a datetime, and convert it to epoch ms. Return None if it is invalid."""
     try:
         return round(parse().timestamp() * 1000)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, ParamSpec, TypeVar
+from typing import Final
 
 import trio
 
@@ -18,9 +18,6 @@ from chronosdb.node.runtime.life_cycle import FAILOVER_WAIT_S
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 from chronosdb.wire.messages import Message, SplitTopic
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: After this time, listings and bulk changes return a partial result.
 _WORK_S: Final = FAILOVER_WAIT_S
@@ -125,7 +122,9 @@ class Call:
     async def _count(self) -> None:
         self.partition_count = await self.retry(self.session.count_partitions, self._topic)
 
-    async def routed(self, action: Action, topic: str, work: Callable[[range], Awaitable[T]]) -> T:
+    async def routed[T](
+        self, action: Action, topic: str, work: Callable[[range], Awaitable[T]]
+    ) -> T:
         """Call `work` with a topic's partitions, and again if a leader knows of another count."""
         backoff = None
         while True:
@@ -140,7 +139,7 @@ class Call:
                     ) from None
             backoff = await _pause(backoff)
 
-    async def retry(
+    async def retry[**P, T](
         self, operation: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run an idempotent operation, and repeat it after temporary errors such as a failover."""
@@ -162,7 +161,7 @@ async def _pause(backoff: Backoff | None) -> Backoff:
     return backoff
 
 
-async def each(partitions: Iterable[int], run: Callable[[int], Awaitable[T]]) -> list[T]:
+async def each[T](partitions: Iterable[int], run: Callable[[int], Awaitable[T]]) -> list[T]:
     """Run a function on partitions, and return the results in partition order; see `run_each`."""
     ordered = sorted(partitions)
     if len(ordered) == 1:

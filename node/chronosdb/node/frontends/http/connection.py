@@ -12,10 +12,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from email.utils import formatdate
 from functools import lru_cache
-from typing import final
+from typing import final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.frontends.http.exchange import (
     SERVER,

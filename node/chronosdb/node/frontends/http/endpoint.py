@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from types import UnionType
-from typing import Any, Final, TypeVar, get_args, get_type_hints
+from typing import Any, Final, get_args, get_type_hints
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
@@ -19,8 +19,6 @@ PREFIX: Final = "/api/v1"
 METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
 _CACHED_PATHS: Final = 128
 _PAYLOAD_HINT: Final = "; to publish any JSON value, use the field json"
-
-Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
 
 
 class Endpoint:
@@ -109,7 +107,7 @@ class _Declarer:
     routes: Routes
     method: str
 
-    def __call__(
+    def __call__[Handler: Callable[..., Awaitable[Any]]](
         self, path: str, *, public: bool = False, bulk: bool = False, timeout_s: float = 30.0
     ) -> Callable[[Handler], Handler]:
         def declare(handler: Handler) -> Handler:

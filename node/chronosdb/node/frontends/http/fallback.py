@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, suppress
 from functools import partial
 from string import punctuation
 from types import SimpleNamespace
-from typing import Any, Final, TypeAlias, cast, final
+from typing import Any, Final, TypeAlias, cast, final, override
 from urllib.parse import quote
 
 import h11
@@ -27,7 +27,6 @@ from hypercorn.protocol.h2 import H2Protocol
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
-from typing_extensions import override
 
 from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import (
@@ -253,7 +252,7 @@ class _Server(TCPServer):
             try:
                 with trio.fail_after(PIECE_S):
                     await self.stream.send_all(event.data)
-            except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError:
                 await trio.aclose_forcefully(self.stream)
                 await self.protocol.handle(Closed())
 

@@ -197,7 +197,7 @@ def compact_json(name: str, raw: msgspec.Raw | bytes) -> str:
     """Return the JSON value of field `name` without its spaces."""
     try:
         return msgspec.json.format(bytes(raw).decode(), indent=-1)
-    except (UnicodeError, RecursionError):
+    except UnicodeError, RecursionError:
         raise InvalidArgument(f"{name} must be UTF-8, and not too deeply nested") from None
 
 

@@ -11,9 +11,7 @@ import re
 from collections.abc import Callable, Hashable, Mapping
 from enum import Enum, auto
 from functools import lru_cache
-from typing import Final, NamedTuple, final
-
-from typing_extensions import override
+from typing import Final, NamedTuple, final, override
 
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.endpoint import PREFIX

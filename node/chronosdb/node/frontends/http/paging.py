@@ -11,7 +11,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 import trio
@@ -21,17 +21,13 @@ from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages import ReplayPlace
 from chronosdb.wire.unreadable import UNREADABLE
 
-#: A resume point within one partition.
-Place = TypeVar("Place")
-T = TypeVar("T")
-
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 _ROWS_PER_TURN: Final = 64
 _SEARCH_ROWS: Final = 2048
 
 
 @dataclass(slots=True)
-class Row(Generic[Place, T]):
+class Row[Place, T]:
     """One event of a listing. It is converted only if it gets onto the page."""
 
     order: int
@@ -41,7 +37,7 @@ class Row(Generic[Place, T]):
 
 
 @dataclass(slots=True)
-class Chunk(Generic[Place, T]):
+class Chunk[Place, T]:
     """Consecutive rows of a partition, and where its listing continues (None at the end)."""
 
     rows: deque[Row[Place, T]]
@@ -62,13 +58,13 @@ def search_share(partitions: Sequence[int]) -> tuple[int, int]:
     return min(rows, _SEARCH_ROWS), nbytes
 
 
-class Listing(Generic[Place]):
-    """One kind of listing, given the type of its resume points."""
+class Listing[Place]:
+    """One kind of listing, given the type of its resume points within a partition."""
 
     def __init__(self, place: Any) -> None:
         self._decoder = msgspec.msgpack.Decoder(dict[int, place | None])
 
-    async def page(
+    async def page[T](
         self,
         call: Call,
         partitions: Sequence[int],
@@ -88,7 +84,7 @@ class Listing(Generic[Place]):
             places = _inherited(places, count, count := call.partition_count)
             partitions = range(count)
 
-    async def _merge(
+    async def _merge[T](
         self,
         call: Call,
         places: dict[int, Place | None],

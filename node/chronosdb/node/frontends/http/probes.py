@@ -5,10 +5,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import closing
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, override
 from urllib.parse import unquote
-
-from typing_extensions import override
 
 from chronosdb.node.api.access import Action, Credentials, Kind, Permission, Resource
 from chronosdb.node.api.service import Service

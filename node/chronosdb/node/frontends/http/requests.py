@@ -79,7 +79,7 @@ class Requests:
             body = _encode(await self._call(request, parameters))
         except ChronosError as error:
             raise HttpError.of(error) from None
-        except (HttpError, Disconnected):
+        except HttpError, Disconnected:
             raise
         except Exception:
             logger.exception("unexpected error in %s %s", endpoint.method, endpoint.path)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
-from typing import Final, TypeVarTuple
+from typing import Final
 
 from chronosdb.node.api.base_session import Work
 from chronosdb.node.configuration.config import Config
@@ -25,8 +25,6 @@ from chronosdb.node.frontends.kafka.schema import (
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.scheduling.admission import PIPELINED, UNIT_BYTES, Waiter
 from chronosdb.wire.errors import ChronosError, ProtocolError
-
-_Args = TypeVarTuple("_Args")
 
 _API_VERSIONS: Final = API_KEYS["api_versions"]
 _PRODUCE: Final = API_KEYS["produce"]
@@ -109,8 +107,8 @@ class Dispatcher:
         self._gate.add(self, waiter := Waiter(cost, lambda: False, may_refuse=False))
         return waiter.wake.wait
 
-    async def _respond(
-        self, request_bytes: int, build: Callable[[*_Args], Awaitable[bytes]], *arguments: *_Args
+    async def _respond[*Args](
+        self, request_bytes: int, build: Callable[[*Args], Awaitable[bytes]], *arguments: *Args
     ) -> None:
         self._responses.add(request_bytes, await build(*arguments))
 

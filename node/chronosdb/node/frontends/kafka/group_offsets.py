@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import trio
 
@@ -22,7 +22,6 @@ _INDEXES: Final = range(MAX_PARTITIONS_PER_TOPIC)
 #: KafkaJS commits this to reset a group. An offset of 0 is stored as the first retained one.
 _EARLIEST: Final = -2
 
-T = TypeVar("T")
 #: Takes a topic, a group, the caller and offsets by partition; returns the partitions that exist.
 _Store: TypeAlias = Callable[[str, str, Caller, dict[int, Offset]], Awaitable[Iterable[int]]]
 _Translate: TypeAlias = Callable[[ChronosError], ErrorCode]
@@ -153,7 +152,7 @@ def _topic_result(name: str, codes: dict[int, ErrorCode]) -> Response:
     return {"name": name, "partitions": partitions}
 
 
-async def _for_each(
+async def _for_each[T](
     handle: Callable[[T], Awaitable[Response]], topics: Sequence[T]
 ) -> list[Response]:
     """Handle several topics at a time, so that their fsyncs overlap. Results keep their order."""

@@ -93,7 +93,7 @@ def read_headers(data: bytes) -> tuple[dict[str, Any], int]:
                 headers[name] = data[start:at].decode()
             except UnicodeError:
                 headers[name] = data[start:at]
-    except (IndexError, UnicodeError):
+    except IndexError, UnicodeError:
         raise ProtocolError("a header is truncated, or its name is not UTF-8") from None
     if signs & 1 or at != len(data):
         raise ProtocolError("the lengths of the headers do not match the record")

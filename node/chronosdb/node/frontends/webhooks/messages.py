@@ -102,7 +102,7 @@ class ResponseReader:
             parser.feed_data(data[:-1])
             has_ended_early = parts.is_complete
             parser.feed_data(data[-1:])
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             return False
         if has_ended_early:
             return False

@@ -85,6 +85,6 @@ def retry_after_s(value: bytes, now_ms: int) -> float:
     try:
         date = parsedate_to_datetime(value.decode())
         seconds = date.replace(tzinfo=date.tzinfo or dt.UTC).timestamp() - now_ms / 1000
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(seconds, 0.0), _DELAY_MAX_S)

@@ -117,7 +117,7 @@ class Senders:
         while True:
             try:
                 await sender.run()
-            except* (OSError, RaftError):
+            except* OSError, RaftError:
                 raise  # A failed disk stops the node.
             except* Exception:
                 # As in the other front ends, a bug that one event hits must not stop the node.

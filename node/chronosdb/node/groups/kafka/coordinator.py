@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -48,8 +48,6 @@ MEMORY_BYTES_MAX: Final = 256 * 1024 * 1024
 _TICK_S: Final = 0.5
 #: The time that a previous coordinator's members get to arrive: Kafka's heartbeat interval.
 _TAKEOVER_S: Final = 3.0
-
-T = TypeVar("T", Joined, Assignment)
 
 
 class Coordinator:
@@ -287,7 +285,7 @@ def _choose(name: str, nodes: Iterable[str]) -> str:
     return max(nodes, key=lambda node: blake2b(f"{node} {name}".encode()).digest(), default="")
 
 
-async def _response(
+async def _response[T: (Joined, Assignment)](
     group: Membership, send: Callable[[float, Callable[[T | GroupError], None]], None]
 ) -> T:
     """Send a request to a group and await the response. Cancellation withdraws the request."""

@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import trio
 from msgspec.structs import replace
@@ -44,8 +44,6 @@ from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded, Timeout
-
-R = TypeVar("R", bound=m.Message)
 
 #: A wait is renewed this often, which also notices new leaders.
 _WATCH_MS: Final = 1000
@@ -180,7 +178,9 @@ class Puller:
         await (ask(*led) if len(led) == 1 else run_each(led, ask, len(led)))
         return results
 
-    def _request(self, node: str, message: m.Message, response: type[R]) -> Awaitable[R]:
+    def _request[R: m.Message](
+        self, node: str, message: m.Message, response: type[R]
+    ) -> Awaitable[R]:
         """Ask a leader. Only other nodes have a limit on concurrent requests."""
         if node == self._fanout.me:
             return self._fanout.request(node, message, response)

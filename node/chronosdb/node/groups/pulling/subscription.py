@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.groups.subscription import Holdings, Subscription
 from chronosdb.node.partition.delivering.members import Need

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import closing
 from itertools import chain, islice, takewhile
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -38,7 +38,6 @@ from chronosdb.wal import (
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: Separates the name of a partition's directory from the time of a saved tail.
 TAIL: Final = ".tail-"
@@ -181,7 +180,7 @@ class Remover:
                             yield from _build(copy, first, steps)
                             tail.install(copy)
 
-    async def _run_steps(self, steps: Iterator[T | None]) -> T | None:
+    async def _run_steps[T](self, steps: Iterator[T | None]) -> T | None:
         """Run steps in a thread up to the first that has a result, and return that."""
         while done := await self._heavy.run(list, islice(steps, 1)):
             if done[0] is not None:

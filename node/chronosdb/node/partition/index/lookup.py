@@ -81,7 +81,7 @@ class Lookup:
                     count = min(count, _IN_ORDER_EVENTS)
                     return list(_log_pages(reader, offsets[:count], budget))
                 return self._gather(reader, offsets[:count], budget)
-            except (_OverBudget, OutOfRange, CorruptRecord):
+            except _OverBudget, OutOfRange, CorruptRecord:
                 if count == 1:
                     raise
                 count //= 2

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from copy import copy
 from functools import cached_property, partial
 from itertools import chain, islice
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 import trio
@@ -27,8 +27,6 @@ from chronosdb.node.runtime.disk.loop_reads import read_retrying
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.sched import ALL_VISIBLE, Visible
-
-T = TypeVar("T")
 
 #: The size of one read on behalf of a request.
 READ_BYTES: Final = 4 * 1024 * 1024
@@ -102,7 +100,7 @@ class Fetcher:
         carried = state.carried
         return EventReader(log, carried, self.cached, skip_lost=skip_lost, kept=state.kept)
 
-    async def in_thread(self, read: Callable[[], T]) -> T:
+    async def in_thread[T](self, read: Callable[[], T]) -> T:
         """Run a blocking read in one of the threads that reads may use."""
         try:
             async with (

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Container, Iterable
-from typing import TypeVar
 
 import numpy as np
 from msgspec.structs import replace
@@ -23,8 +22,6 @@ from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.batch import ERASED
 from chronosdb.wire.effects import CHANGES
 from chronosdb.wire.letters import SUFFIX
-
-E = TypeVar("E", bound=Entry)
 
 
 def rows_among(members: PendingSet, offsets: Int64s) -> list[int]:
@@ -112,7 +109,7 @@ def rows_of_keys(batch: EventBatch, topic: str, digests: Container[bytes]) -> li
     return [i for i, key in enumerate(batch.keys()) if key and key_digest(topic, key) in digests]
 
 
-def without_keys(entry: E, digests: Container[bytes]) -> E:
+def without_keys[E: Entry](entry: E, digests: Container[bytes]) -> E:
     """Return an outbox entry in which the publishes of some keys are blanked."""
     if not entry.verbs:
         return entry
@@ -121,7 +118,7 @@ def without_keys(entry: E, digests: Container[bytes]) -> E:
     )
 
 
-def without_publishes(entry: E, rows: Iterable[int] | None = None) -> E:
+def without_publishes[E: Entry](entry: E, rows: Iterable[int] | None = None) -> E:
     """Return an outbox entry in which the publishes among `rows`, or else all, are blanked."""
     rows = range(len(entry.verbs)) if rows is None else rows
     publishes = [i for i in rows if entry.verbs[i] not in CHANGES]

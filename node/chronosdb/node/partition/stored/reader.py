@@ -342,7 +342,7 @@ class EventReader:
                 enough -= part.size
                 if enough <= 0:
                     break
-        except (OutOfRange, CorruptRecord):
+        except OutOfRange, CorruptRecord:
             if not parts:
                 raise
         return joined(parts)

@@ -272,7 +272,7 @@ class LogTrimmer:
             return {}
         try:
             expired = self._expired(now_ms, newest)
-        except (CorruptRecord, OutOfFiles):
+        except CorruptRecord, OutOfFiles:
             return {}  # A status request must not fail because a log is unreadable.
         return {
             name: nbytes
@@ -294,7 +294,7 @@ class LogTrimmer:
                 kept = limits.nbytes + self._carried_bytes(log.start_lsn)
                 cut_lsn = max(cut_lsn, log.end_lsn - kept)
             return max(0, cut_lsn - self._window_lsn(now_ms))
-        except (CorruptRecord, OutOfFiles):
+        except CorruptRecord, OutOfFiles:
             return 0
 
     def _report_growth(self) -> None:

@@ -170,7 +170,7 @@ class KeyIndex(View):
         """Continue from the checkpoint at `lsn`. Start over if the rows are doubtful."""
         try:
             catalog, progress = self._saved()
-        except (CorruptStateError, msgspec.MsgspecError):
+        except CorruptStateError, msgspec.MsgspecError:
             self._store.write((), [_CATALOG, _PROGRESS])
             self._store.delete_range(b"", b"\xff")
             catalog = Catalog()

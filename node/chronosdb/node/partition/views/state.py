@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, islice
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -107,8 +107,6 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
 
 _decode_meta: Final = msgspec.msgpack.Decoder(_Meta).decode
 _decode_place: Final = msgspec.msgpack.Decoder(Place).decode
-
-V = TypeVar("V", bound=View)
 
 
 class PartitionState:
@@ -230,7 +228,7 @@ class PartitionState:
         #: may still be in the log.
         self.deleted_below = 0
 
-    def _add_view(self, prefix: bytes, create: Callable[[KeyValue], V]) -> V:
+    def _add_view[V: View](self, prefix: bytes, create: Callable[[KeyValue], V]) -> V:
         """Create a view on its own namespace of the store, and include it in checkpoints."""
         view = create(self._store.namespaced(prefix))
         self._views.append((prefix, view))

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, TypeAlias, TypeVar, final
+from typing import Final, TypeAlias, final
 
 import trio
 
@@ -35,7 +35,6 @@ from chronosdb.node.runtime.scheduling.agenda import Agenda, Work
 from chronosdb.wal import DiskFull, Journal, Log, Point
 from chronosdb.wal.journal import JOURNAL_BYTES_MAX
 
-T = TypeVar("T")
 #: A log's part in a commit: the lock that is held until the fsync ends, and the callback for then.
 _Entry: TypeAlias = tuple[LogLock, Work]
 
@@ -368,7 +367,7 @@ class CommitLoop:
                 log.free_written()
             del self._flushing[log]
 
-    async def _between_turns(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _between_turns[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` as a job, while no records are staged, and return its result.
 
         The caller must hold `_trimming`.

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-
-from typing_extensions import override
+from typing import override
 
 from chronosdb.common.reuse import REPLACE
 from chronosdb.node.partition.stored.page import Page

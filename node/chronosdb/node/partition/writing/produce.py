@@ -13,9 +13,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from hashlib import blake2b
-from typing import Final, NamedTuple
-
-from typing_extensions import override
+from typing import Final, NamedTuple, override
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.relay_records import KafkaEntry

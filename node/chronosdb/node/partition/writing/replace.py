@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import count
-
-from typing_extensions import override
+from typing import override
 
 from chronosdb.common.reuse import Reuse
 from chronosdb.node.partition.stored import records

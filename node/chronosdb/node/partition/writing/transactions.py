@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
-
-from typing_extensions import override
+from typing import Final, NamedTuple, override
 
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.records import FailureNote, Run, SettleReason
@@ -34,8 +32,6 @@ from chronosdb.wal import Draft
 from chronosdb.wire.effects import Effects
 from chronosdb.wire.errors import ChronosError, InvalidArgument, LeaseLost
 from chronosdb.wire.messages import LogName
-
-T = TypeVar("T")
 
 #: The stored result of a transaction that had lost its lease. It also stops a delayed copy of the request.
 _FENCED: Final = 0
@@ -74,7 +70,7 @@ class CommitResult(NamedTuple):
     duplicate: bool
 
 
-class _EffectsProposal(Generic[T]):
+class _EffectsProposal[T]:
     """The base of proposals that apply effects to the partition `here`."""
 
     sheddable = True

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar, final
+from typing import Final, final
 
 import trio
 
 from chronosdb.node.runtime.concurrency.signal import Signal
-
-T = TypeVar("T")
 
 #: How many waits end before other tasks run.
 _BATCH: Final = 16
@@ -63,7 +61,7 @@ class Timeouts:
         finally:
             self.stop(countdown.step)
 
-    async def wait(self, submit: Callable[[Callable[[T], None]], None]) -> list[T]:
+    async def wait[T](self, submit: Callable[[Callable[[T], None]], None]) -> list[T]:
         """Call `submit` with a callback. Return that callback's argument, or nothing on a timeout."""
         outcome: list[T] = []
         ended = Signal()

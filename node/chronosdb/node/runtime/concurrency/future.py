@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import trio
 
 from chronosdb.wire.errors import ChronosError
 
-T = TypeVar("T")
 
-
-class Future(Generic[T]):
+class Future[T]:
     """A value that is set once, by any code on the event loop, and can be awaited."""
 
     def __init__(self) -> None:
@@ -36,7 +33,7 @@ class Future(Generic[T]):
         return self._values[0]
 
 
-async def await_callback(start: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
+async def await_callback[T](start: Callable[[Callable[[T | ChronosError], None]], None]) -> T:
     """Start a callback-based operation and await its result; raise the result if it is an error."""
     reply = Future[T | ChronosError]()
     start(reply.set)

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager
-from typing import Generic, TypeVar
 
 import trio
-
-K = TypeVar("K", bound=Hashable)
 
 
 class LogLock:
@@ -52,7 +49,7 @@ class LogLock:
         self.release()
 
 
-class KeyedLock(Generic[K]):
+class KeyedLock[K: Hashable]:
     """A set of mutexes, one per key, created on demand."""
 
     def __init__(self) -> None:

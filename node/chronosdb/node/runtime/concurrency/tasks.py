@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain, islice
-from typing import TypeVar
 
 import trio
 
 from chronosdb.wire.errors import ChronosError
 
-T = TypeVar("T")
 
-
-async def run_each(items: Iterable[T], run: Callable[[T], Awaitable[None]], limit: int) -> None:
+async def run_each[T](items: Iterable[T], run: Callable[[T], Awaitable[None]], limit: int) -> None:
     """Call `run` on each item, with at most `limit` calls in progress.
 
     After a ChronosError, the calls in progress finish, no more start, and the first error is raised.

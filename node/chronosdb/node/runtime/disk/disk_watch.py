@@ -11,13 +11,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Final, TypeVar, TypeVarTuple, final
+from typing import Final, final
 
 from chronosdb.wal import Disk
 from chronosdb.wal.disk import File
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 #: A disk is stalled while a write has not returned for this long.
 STALL_S: Final = 5.0
@@ -42,7 +39,7 @@ class DiskWatch:
         #: When each of the last fsyncs began and ended.
         self._syncs = deque([(-inf, -inf)], _SAMPLES)
 
-    def write(self, call: Callable[[*Ts], T], *args: *Ts) -> T:
+    def write[*Ts, T](self, call: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call a function that changes the disk, and count it as unfinished until it returns."""
         self._began_s[number := next(self._numbers)] = self.now_s()
         try:
@@ -60,7 +57,7 @@ class DiskWatch:
         """
         self._read_on_loop(partial(self.write, call))
 
-    def sync(self, call: Callable[[*Ts], None], *args: *Ts) -> None:
+    def sync[*Ts](self, call: Callable[[*Ts], None], *args: *Ts) -> None:
         """Like `write`, for an fsync. Its duration is kept as a sample of the device's speed."""
         self._began_s[number := next(self._numbers)] = began_s = self.now_s()
         try:

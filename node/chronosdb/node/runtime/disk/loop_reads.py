@@ -13,10 +13,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Any, Final, TypeVar, TypeVarTuple, final
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
+from typing import Any, Final, final
 
 
 class ReadNeeded(Exception):
@@ -42,7 +39,7 @@ class KeptReads(dict[Hashable, Any]):
         #: meanwhile.
         self.attempts = 0
 
-    def attempt(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    def attempt[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call `function` as one attempt, in which its reads use and add to the kept results.
 
         The function must be safe to abandon at any read, and to call again.
@@ -67,7 +64,7 @@ class _Current(threading.local):
 CURRENT: Final = _Current()
 
 
-def once(key: Hashable, function: Callable[[], T]) -> T:
+def once[T](key: Hashable, function: Callable[[], T]) -> T:
     """Call `function`, unless an earlier attempt of the same work has its result under `key`.
 
     The result must depend only on `key`. As soon as the function returns, its result is kept in
@@ -81,12 +78,12 @@ def once(key: Hashable, function: Callable[[], T]) -> T:
     return result
 
 
-def try_read(function: Callable[[*Ts], T], *args: *Ts) -> T:
+def try_read[*Ts, T](function: Callable[[*Ts], T], *args: *Ts) -> T:
     """Make a single attempt, for a caller that can do without the result. May raise ReadNeeded."""
     return KeptReads().attempt(function, *args)
 
 
-async def read_retrying(
+async def read_retrying[*Ts, T](
     function: Callable[[*Ts], T], *args: *Ts, resumed: Callable[[], object] = object
 ) -> T:
     """Call `function` in repeated attempts, awaiting each slow read, and return its result.

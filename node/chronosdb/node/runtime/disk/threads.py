@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 import trio
 
@@ -30,8 +30,6 @@ from chronosdb.wal.disk import File
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 #: Maximum concurrent calls; further calls wait.
 _THREADS: Final = 40
@@ -87,7 +85,7 @@ class WorkerThreads:
         self._committer: _Worker | None = None
         self._commit: tuple[_Call, OnEnded] | None = None
 
-    async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
         await trio.lowlevel.checkpoint_if_cancelled()
         try:
@@ -99,7 +97,7 @@ class WorkerThreads:
         finally:
             self._slots.release()
 
-    async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run_urgent[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Like `run`, but beyond the limit on threads. Only a few tasks may use this."""
         return await self._run(function, args)
 
@@ -197,7 +195,7 @@ class WorkerThreads:
             finally:
                 self._is_reader_awaited = False
 
-    async def _run(self, function: Callable[..., T], args: tuple[Any, ...]) -> T:
+    async def _run[T](self, function: Callable[..., T], args: tuple[Any, ...]) -> T:
         worker = self._idle.pop() if self._idle else _Worker()
         call = _Call(function, args)
         worker.start(call)

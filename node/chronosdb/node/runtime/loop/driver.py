@@ -27,10 +27,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, closing, suppress
 from math import inf
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar, final
+from typing import Final, TypeAlias, final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.signal import Signal
@@ -40,7 +39,6 @@ from chronosdb.node.runtime.resources import gc_tuning
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 #: Does a bounded amount of work, and returns the wall time in ms at which there will be more.
 Turn: TypeAlias = Callable[[], float]
 
@@ -156,7 +154,7 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
             self.idle_s += now() - now_s
 
 
-def run(main: Callable[[], Awaitable[T]]) -> T:
+def run[T](main: Callable[[], Awaitable[T]]) -> T:
     """Call `main` as `trio.run` does, but under a driver if the system supports one."""
     with ExitStack() as stack:
         poller = stack.enter_context(closing(Poller()))

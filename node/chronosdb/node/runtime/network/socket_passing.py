@@ -7,10 +7,9 @@ import logging
 import socket
 import sys
 from contextlib import suppress
-from typing import Final
+from typing import Final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.runtime.network.streams import StreamListener, TcpStream
 

@@ -16,10 +16,9 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from operator import call
-from typing import TypeAlias, final
+from typing import TypeAlias, final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.runtime.loop.poller import Defer, Poller, current_poller
 from chronosdb.node.runtime.resources import open_files
@@ -266,7 +265,7 @@ class TcpStream(Stream):
         try:
             info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO_OPTION, _TCP_INFO.size)
             retransmits, probes, last_ack_ms = _TCP_INFO.unpack(info)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return None
         # The host is up if it has just acknowledged something, or if nothing is being sent again.
         # A receiver whose buffer is full gets probes instead of data, and one may be in flight.
@@ -279,7 +278,7 @@ class TcpStream(Stream):
         try:
             info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO_OPTION, _TCP_BYTES.size)
             return sum(_TCP_BYTES.unpack(info))
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return 0
 
     @override

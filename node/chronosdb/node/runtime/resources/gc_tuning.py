@@ -12,10 +12,7 @@ import ctypes
 import gc
 import weakref
 from collections.abc import Callable
-from typing import Final, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Final
 
 #: The arguments of `gc.set_threshold`: allocations per young collection, and then collections of
 #: each generation per collection of the next. Cached records survive the young collections, so the
@@ -78,7 +75,7 @@ def freeze_heap() -> None:
     gc.freeze()
 
 
-def weakly(method: Callable[P, T]) -> Callable[P, T | None]:
+def weakly[**P, T](method: Callable[P, T]) -> Callable[P, T | None]:
     """Wrap a bound method so that it forms no cycle. Once its object is freed, calls do nothing."""
     reference = weakref.WeakMethod(method)
 

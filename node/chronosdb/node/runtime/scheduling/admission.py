@@ -22,10 +22,9 @@ from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Hashable
 from math import inf
-from typing import Final, NamedTuple, TypeAlias, final
+from typing import Final, NamedTuple, TypeAlias, final, override
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.network.streams import Stream

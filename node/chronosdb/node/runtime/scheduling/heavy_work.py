@@ -17,12 +17,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Final, Protocol, TypeVar, TypeVarTuple, final
+from typing import Final, Protocol, final
 
 import trio
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 STEP_BYTES: Final = 1024 * 1024
 #: The next step begins beside the running one if the process uses less than half of a core for
@@ -41,7 +38,7 @@ _LOAD_S: Final = 0.1
 class _Threads(Protocol):
     """The part of `environment.Threads` that heavy work uses."""
 
-    async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T: ...
+    async def run[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T: ...
     def loop_cpu_s(self) -> float: ...
     def process_cpu_s(self) -> float: ...
 
@@ -64,12 +61,12 @@ class HeavyWork:
         self._measured_s = -inf
         self._loop_cpu_s = 0.0
 
-    async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run one step in a thread. Once it has begun, it cannot be cancelled."""
         async with self.step():
             return await self._threads.run(function, *args)
 
-    async def run_chore(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run_chore[*Ts, T](self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Do as `run`, for work that no request waits for."""
         async with self.chore():
             return await self._threads.run(function, *args)

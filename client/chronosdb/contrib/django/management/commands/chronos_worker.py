@@ -15,13 +15,12 @@ from contextlib import (
     asynccontextmanager,
     nullcontext,
 )
-from typing import Any, Final, TypeVar
+from typing import Any, Final, override
 
 import anyio
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import OperationalError
-from typing_extensions import override
 
 from chronosdb.client import (
     ChronosError,
@@ -50,8 +49,6 @@ from chronosdb.contrib.django.relaying import (
 from chronosdb.contrib.django.runner import Runner
 from chronosdb.contrib.django.topics import BANDS, GROUP
 from chronosdb.contrib.outbox.service import POLL_MS, CannotListen
-
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("chronosdb.worker")
 
@@ -223,7 +220,7 @@ def _prepare(
     return queues
 
 
-def _patiently(prepare: Callable[[], T], wait_s: float) -> T:
+def _patiently[T](prepare: Callable[[], T], wait_s: float) -> T:
     """Call `prepare`, and again for `wait_s` seconds while something that it needs is not up."""
     if not 0 <= wait_s <= _WAIT_MAX_S:
         raise CommandError(f"--wait must be from 0 to {_WAIT_MAX_S} seconds, not {wait_s:g}")

@@ -8,7 +8,7 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -40,8 +40,6 @@ from chronosdb.wire.errors import AuthError, InvalidArgument, NotFound
 from chronosdb.wire.letters import SUFFIX, FailureInfo, Letter, Selection, dead_letter_topic
 from chronosdb.wire.messages.base import Count
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
-
-T = TypeVar("T")
 
 routes: Final = Routes("Dead letters")
 
@@ -177,7 +175,7 @@ async def list_causes(call: Call, topic: Name, query: CauseQuery) -> Causes:
     return Causes(ranked[:_CAUSES_MAX], len(seen), rest is not None, dict(by_group))
 
 
-async def _list(
+async def _list[T](
     call: Call,
     topic: str,
     query: LetterQuery,
