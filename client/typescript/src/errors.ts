@@ -62,7 +62,7 @@ export function recognizeCopies(type: { prototype: object }, name: string): void
   Object.defineProperty(type.prototype, brand, { value: true });
   Object.defineProperty(type, Symbol.hasInstance, {
     value(this: object, value: unknown): boolean {
-      if (this === type) return brand in Object(value);
+      if (this === type) return brand in (Object(value) as object);
       return Function.prototype[Symbol.hasInstance].call(this, value);
     },
   });

@@ -1,24 +1,25 @@
 // JSON without silent loss: large integers are bigints, and what JSON cannot hold is refused.
-import { randomUUID } from "node:crypto";
 import { types } from "node:util";
 import { invalid } from "./errors.js";
 import { isRecord, shown, text } from "./values.js";
 
-/**
- * Node 20's JSON functions give no access to a number's digits. So a bigint passes through them as
- * a string with this prefix.
- */
-const MARK = randomUUID();
-const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
+/** The JSON functions with access to a number's digits, which TypeScript 5 does not declare. */
+const EXACT = JSON as unknown as {
+  rawJSON(digits: string): unknown;
+  parse(
+    json: string,
+    revive: (key: string, item: unknown, of: { source?: string }) => unknown,
+  ): unknown;
+};
 const LONG_NUMBER = /(?:^|[\s:,[])-?\d{16}/;
-const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
+const INTEGER = /^-?\d+$/;
 /** From here on, JavaScript writes a number with an exponent, and readers take it for a float. */
 const EXPONENT_FROM = 1e21;
 
 /** Encode a value. Properties that are `undefined` are left out. */
 export function stringify(name: string, value: unknown): string {
   function replace(this: Record<string, unknown>, key: string, item: unknown): unknown {
-    if (typeof item === "bigint") return MARK + item.toString();
+    if (typeof item === "bigint") return EXACT.rawJSON(item.toString());
     const problem = whyNot(this[key], item, Array.isArray(this));
     if (problem) {
       throw invalid(`${name} cannot hold ${shown(this[key])}${key && ` at "${key}"`}: ${problem}`);
@@ -27,8 +28,7 @@ export function stringify(name: string, value: unknown): string {
     return typeof item === "string" ? text(name, item) : item;
   }
   try {
-    const json = JSON.stringify(value, replace);
-    return json.includes(MARK) ? json.replace(MARKED, "$1") : json;
+    return JSON.stringify(value, replace);
   } catch (error) {
     if (!(error instanceof TypeError || error instanceof RangeError)) throw error;
     throw invalid(`${name} cannot be written as JSON: ${error.message}`);
@@ -51,7 +51,7 @@ function whyNot(original: unknown, item: unknown, inArray: boolean): string | un
   }
   if (item === undefined) return inArray ? "it would become null" : undefined;
   const isPlain = typeof item === "string" || typeof item === "boolean" || item === null;
-  if (isPlain || Array.isArray(item) || (isRecord(item) && !types.isNativeError(item))) {
+  if (isPlain || Array.isArray(item) || (isRecord(item) && !Error.isError(item))) {
     return undefined;
   }
   return "convert it to an array or a plain object";
@@ -59,8 +59,7 @@ function whyNot(original: unknown, item: unknown, inArray: boolean): string | un
 
 /** Decode JSON. Integers that a number cannot hold exactly become bigints. */
 export function parse(json: string): unknown {
-  const value: unknown = JSON.parse(json);
-  return LONG_NUMBER.test(json) ? parseExactly(json) : value;
+  return LONG_NUMBER.test(json) ? parseExactly(json) : JSON.parse(json);
 }
 
 /** Decode a response. Only users' values may hold bigints: a time such as 2^62 stays a number. */
@@ -80,15 +79,9 @@ function copyValues(from: unknown, to: unknown): void {
   }
 }
 
-/** Decode JSON with its large integers as bigints, by first turning them into marked strings. */
+/** Decode JSON with its large integers as bigints. This is far slower than a plain parse. */
 function parseExactly(json: string): unknown {
-  let inString = false;
-  const marked = json.replace(TOKEN, (token) => {
-    if (token === '"') inString = !inString;
-    const isLarge = !inString && /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
-    return isLarge ? `"${MARK}${token}"` : token;
-  });
-  return JSON.parse(marked, (_key, item: unknown) =>
-    typeof item === "string" && item.startsWith(MARK) ? BigInt(item.slice(MARK.length)) : item,
+  return EXACT.parse(json, (_key, item, { source = "" }) =>
+    INTEGER.test(source) && !Number.isSafeInteger(item) ? BigInt(source) : item,
   );
 }

@@ -108,7 +108,7 @@ export class Calls {
     const { handler, report } = this.#host;
     const startedAt = performance.now();
     try {
-      const result: unknown = await handler(lease.event, this.#context(lease, call));
+      const result = await handler(lease.event, this.#context(lease, call));
       if (result instanceof RetryLater || result instanceof Reject) throw result;
       // A handler that has never looked at its signal has done all its work.
       const isStopped = lease.isStopping && call.hasSignal;

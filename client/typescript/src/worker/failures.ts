@@ -1,5 +1,5 @@
 // What a handler throws, and the nack that tells the node about it.
-import { inspect, types } from "node:util";
+import { inspect } from "node:util";
 import type { Body } from "../api.js";
 import { invalid, recognizeCopies } from "../errors.js";
 import { checkFields, durationMs, type Duration } from "../values.js";
@@ -66,7 +66,7 @@ export function nackFor(thrown: unknown): Nack {
 }
 
 function isError(value: unknown): value is Error {
-  return value instanceof Error || types.isNativeError(value);
+  return value instanceof Error || Error.isError(value);
 }
 
 /** Return an error's name, or its class's name for a subclass that has inherited "Error". */
