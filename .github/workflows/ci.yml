@@ -23,8 +23,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      # .ci/run installs Debian's packages as root. This image has git, Debian's Python 3.11,
-      # and for `make newest` the Python of configs/container/Containerfile.
+      # .ci/run installs Debian's packages as root. This image has git and the Python of .python-version.
       image: python:3.14-bookworm
       # The tests create namespaces and mounts, and expect killed processes to be reaped.
       options: --privileged --init
@@ -34,6 +33,11 @@ jobs:
           # The compatibility checks take the released versions from the history.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
+      # `make newest` gets its Python from micromamba.
+      - uses: mamba-org/setup-micromamba@v2
       - name: Let root use the runner's checkout
         run: git config --system --add safe.directory '*'
       - run: .ci/run ${{ inputs.all && '--all' || '' }}

@@ -61,7 +61,7 @@ def piece(events: int = 5000, seconds: float = 10.0) -> Piece:
     cases = [Case(_OURS.name, partial(measure, _OURS, is_tuned=False))]
     for system in _OTHERS:
         if absent := [name for name in system.needs if importlib.util.find_spec(name) is None]:
-            advice = "make bench-peers installs it, but Oban needs Python 3.12 or later"
+            advice = "make bench-peers installs it"
             print(f"skipped: {system.name}: {absent[0]} is missing; {advice}", file=sys.stderr)
             continue
         cases.append(Case(system.name, partial(measure, system, is_tuned=False)))

@@ -87,7 +87,7 @@ def test_only_an_unsupported_full_fsync_falls_back(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("minors", "compiler", "chosen"),
-    [((15, 12), "false", 12), ((15, 12), "true", 15), ((10, 15), "false", None)],
+    [((15, 14), "false", 14), ((15, 14), "true", 15), ((13, 15), "false", None)],
 )
 def test_make_takes_a_python_that_can_have_plyvel(tmp_path, minors, compiler, chosen):
     pythons = {minor: tmp_path / f"python3.{minor}" for minor in minors}

@@ -28,6 +28,8 @@ from tests.tidy.repository import (
 DOCUMENT = read("docs/dependencies.md") + read("tests/DEPENDENCIES.md")
 IMPORTERS = tomllib.loads(read("tests/tidy/importers.toml"))
 RUNTIME = [requirement_name(line) for line in pyproject()["project"]["dependencies"]]
+#: The product imports these, which only a node on Python 3.15 or a project on Django 5.2 needs.
+FALLBACKS = ["plyvel", "django-tasks"]
 #: The extra that users install for their own tests.
 TESTING = [
     requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["testing"]
@@ -54,7 +56,6 @@ MODULES = {
     "django-tasks": "django_tasks",
     "google-crc32c": "google_crc32c",
     "opentelemetry-api": "opentelemetry",
-    "plyvel-ci": "plyvel",
     "plyvel-next": "plyvel_next",
     "prometheus-client": "prometheus_client",
     "sentry-sdk": "sentry_sdk",
@@ -99,11 +100,11 @@ def imports() -> dict[str, set[str]]:
 
 @pytest.mark.long
 def test_the_document_lists_exactly_the_declared_dependencies() -> None:
-    assert sorted(rows()) == sorted({*RUNTIME, *DEVELOPMENT, *NEIGHBOURS, *MEASURING})
+    assert sorted(rows()) == sorted({*RUNTIME, *FALLBACKS, *DEVELOPMENT, *NEIGHBOURS, *MEASURING})
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("library", [*RUNTIME, *OPTIONAL, "pytest"])
+@pytest.mark.parametrize("library", [*RUNTIME, *FALLBACKS, *OPTIONAL, "pytest"])
 def test_a_library_is_imported_only_where_it_is_allowed(library: str) -> None:
     module = MODULES.get(library, library)
     allowed = [glob for glob in importers(library) if not glob.startswith("bench/")]
@@ -121,7 +122,7 @@ def test_a_benchmark_library_is_imported_where_the_document_allows(library: str)
 
 @pytest.mark.long
 def test_nothing_undeclared_is_imported() -> None:
-    known = {MODULES.get(name, name) for name in [*RUNTIME, *TESTING, *OPTIONAL]} | set(
+    known = {MODULES.get(name, name) for name in [*RUNTIME, *FALLBACKS, *TESTING, *OPTIONAL]} | set(
         sys.stdlib_module_names
     )
     undeclared = {path: names - known - {"chronosdb"} for path, names in imports().items()}
@@ -169,7 +170,7 @@ def test_the_demo_installs_what_runs_at_the_locked_versions_and_no_tools() -> No
 
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+@pytest.mark.parametrize("python", ["3.14", "3.15"])
 @pytest.mark.parametrize("system", ["linux", "darwin"])
 def test_each_platform_gets_one_leveldb_binding_and_builds_it_only_on_request(
     system, python, machine

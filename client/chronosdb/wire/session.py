@@ -43,7 +43,7 @@ _PEER: Final = {Role.CLIENT: Role.SERVER, Role.SERVER: Role.CLIENT}
 _ALWAYS: Final = (m.Closing, m.Failed)
 #: The only messages that need a state check in an OPEN session.
 _STEPS: Final = frozenset({m.Hello, m.Welcome, m.Closing})
-#: Looking up an enum member is slow before Python 3.12.
+#: On hot paths, a global is cheaper to look up than an attribute of the enum.
 _OPEN: Final = State.OPEN
 _CLOSED: Final = State.CLOSED
 

@@ -11,8 +11,8 @@ from tests.costs.budget.paths import NAMES, instructions
 from tests.costs.budget.table import TOLERANCE, budgets
 
 pinned = pytest.mark.skipif(
-    sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11),
-    reason="the budgets count CPython 3.11 instructions",
+    sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 14),
+    reason="the budgets count CPython 3.14 instructions",
 )
 
 

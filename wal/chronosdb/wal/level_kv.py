@@ -21,7 +21,7 @@ except ModuleNotFoundError:
         import plyvel
     except ModuleNotFoundError:
         raise LevelDbMissing(
-            "a node needs plyvel, which has no wheel for this platform: use Python 3.11 to 3.14 on"
+            "a node needs plyvel, which has no wheel for this platform: use Python 3.14 on"
             " Linux or macOS, or run `apt install g++ libleveldb-dev python3-dev` and"
             " `pip install plyvel`",
             name="plyvel",

@@ -81,7 +81,7 @@ else:
 
     def _has_children() -> bool:
         """Tell whether this process has a child, running or ended, without reaping it."""
-        if (waitid := getattr(os, "waitid", None)) is None:  # macOS has it from Python 3.13.
+        if (waitid := getattr(os, "waitid", None)) is None:  # Windows lacks it.
             return True
         try:
             waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

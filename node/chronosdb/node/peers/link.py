@@ -412,10 +412,8 @@ class Link:
                 nursery.start_soon(bulk.outgoing.pump)
                 nursery.start_soon(bulk.watch, _BULK_PING_TIMEOUT_S, self._bulk_answered)
         except* (trio.BrokenResourceError, trio.TooSlowError) as group:
-            error = group.exceptions[0]
-        # Raised inside `except*`, it would be wrapped in a group before Python 3.11.4.
-        if not self.drops_large_packets or self._is_bulk_used:
-            raise error
+            if not self.drops_large_packets or self._is_bulk_used:
+                raise group.exceptions[0] from None
 
     async def _check_bulk(self, main: _Connection, bulk: _Connection) -> None:
         """Ping the bulk connection after its calls, and raise if it gets stuck.

@@ -64,7 +64,7 @@ _TIMERS: Final = b"timer:"
 _GROUP_KINDS: Final = frozenset(
     {Kind.SETTLE, Kind.RETRY, Kind.ROSTER, Kind.LOANS, Kind.GROUP, Kind.GROUPS}
 )
-#: Looking up an enum member is slow before Python 3.12.
+#: On hot paths, a global is cheaper to look up than an attribute of the enum.
 _CARRY: Final = Kind.CARRY
 _FIRE: Final = Kind.FIRE
 _PUBLISH: Final = Kind.PUBLISH

@@ -41,7 +41,7 @@ class Phase(Enum):
     IN_KERNEL = auto()
 
 
-# Looking up an enum member is slow before Python 3.12.
+# On hot paths, a global is cheaper to look up than an attribute of the enum.
 IDLE, IN_THREAD, IN_KERNEL = Phase
 
 

@@ -30,7 +30,7 @@ class Phase(StrEnum):
     DROPPING = "deleting old segments"
 
 
-# Looking up an enum member is slow before Python 3.12.
+# On hot paths, a global is cheaper to look up than an attribute of the enum.
 CLOSED, IDLE, DECIDING, READING, STORING, REPLICATING, DROPPING = Phase
 
 #: The phases that may follow each one. A failure of the disk closes the committer in any phase.
