@@ -6,10 +6,11 @@ not work done in C, such as hashing, copying and system calls.
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
-from types import FrameType, TracebackType
-from typing import Any, Final, Self, final
+from sys import monitoring
+from threading import get_ident
+from types import CodeType, TracebackType
+from typing import Final, Self, final
 
 #: Maps path fragments to components; the first match wins. Test-only code is not counted.
 _PARTS: Final = (
@@ -25,6 +26,7 @@ _PARTS: Final = (
     ("/chronosdb/", "node"),
 )
 PARTS: Final = ("client", "wire", "node", "libraries")
+_INSTRUCTION: Final = monitoring.events.INSTRUCTION
 
 
 @final
@@ -35,8 +37,10 @@ class Instructions:
         self._by_code: Counter[str] = Counter()
 
     def __enter__(self) -> Self:
-        self._before = sys.gettrace()
-        sys.settrace(self._trace)
+        self._thread = get_ident()
+        monitoring.use_tool_id(monitoring.PROFILER_ID, "budget")
+        monitoring.register_callback(monitoring.PROFILER_ID, _INSTRUCTION, self._count)
+        monitoring.set_events(monitoring.PROFILER_ID, _INSTRUCTION)
         return self
 
     def __exit__(
@@ -45,7 +49,7 @@ class Instructions:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        sys.settrace(self._before)
+        monitoring.free_tool_id(monitoring.PROFILER_ID)
 
     def everything(self) -> Counter[str]:
         """Return the instruction counts by source file."""
@@ -58,13 +62,9 @@ class Instructions:
             parts[_part(filename)] += count
         return {name: parts[name] for name in PARTS}
 
-    def _trace(self, frame: FrameType, event: str, _argument: Any) -> Any:
-        if event == "opcode":
-            self._by_code[frame.f_code.co_filename] += 1
-        elif event == "call":
-            frame.f_trace_opcodes = True
-            frame.f_trace_lines = False
-        return self._trace
+    def _count(self, code: CodeType, _offset: int) -> None:
+        if get_ident() == self._thread:
+            self._by_code[code.co_filename] += 1
 
 
 def _part(filename: str) -> str:
