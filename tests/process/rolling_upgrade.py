@@ -17,6 +17,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -76,6 +77,8 @@ def extract(revision: str, directory: Path) -> Version:
     if archive.returncode:
         raise click.ClickException(f"{revision} is not in this clone: run `git fetch --unshallow`")
     subprocess.run(["tar", "-xf", "-"], cwd=directory, input=archive.stdout, check=True)
+    if find_spec("plyvel") is None:  # The first release knows only this name of the binding.
+        (directory / "wal" / "plyvel.py").write_text("from plyvel_next import *\n")
     paths = os.pathsep.join(str(directory / root) for root in _SOURCE_ROOTS)
     version = ("env", f"PYTHONPATH={paths}")
     probe = "import chronosdb.client as c; print(c.__file__)"
