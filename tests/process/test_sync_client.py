@@ -225,6 +225,7 @@ async def test_closing_the_client_fails_retrying_threads(
 
 
 @pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.* is multi-threaded, use of fork")
 async def test_a_forked_process_can_exit_inherited_with_blocks(
     server: str,
 ) -> None:
