@@ -33,7 +33,7 @@ from chronosdb.common.pydantic_values import (
 Decode: TypeAlias = Callable[[bytes], object]
 
 #: The oldest supported pydantic. The application installs its own, so we can only warn.
-LOWEST_PYDANTIC: Final = (2, 11)
+LOWEST_PYDANTIC: Final = (2, 12)
 
 
 def decoder(kind: Any, where: str) -> Decode:
