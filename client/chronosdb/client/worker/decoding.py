@@ -54,8 +54,13 @@ def decoder(kind: Any, where: str) -> Decode:
         if hasattr(sys.modules.get("pydantic"), "TypeAdapter") and any(map(needs_pydantic, parts)):
             return _mixed_decoder(kind, parts, where)
         return _msgspec_decoder(kind)
-    except (TypeError, NameError) as error:
-        raise TypeError(f"cannot decode JSON for {where}: {error}") from None
+    except TypeError as error:
+        reason = str(error)
+    except NameError as error:
+        reason = f"{error}; define or import it at module level, before the handler"
+    except RecursionError:
+        reason = "a `type` alias refers to itself; use Any, or make it a field of a pydantic model"
+    raise TypeError(f"cannot decode JSON for {where}: {reason}")
 
 
 def _mixed_decoder(kind: Any, parts: list[Any], where: str) -> Decode:
