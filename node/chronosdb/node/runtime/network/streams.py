@@ -35,6 +35,8 @@ _MORE_FOLLOWS: int = getattr(socket, "MSG_MORE", 0)
 #: tcpi_state of a connection that neither side has closed.
 _ESTABLISHED = b"\x01"
 _UNSENT_BYTES = 16 * 1024
+#: A Python that was built with old headers, such as conda-forge's, lacks the name of this option.
+_NOTSENT_LOWAT = 25 if sys.platform == "linux" else getattr(socket, "TCP_NOTSENT_LOWAT", None)
 #: Linux joins no later data to a write with this flag.
 _END_OF_BURST: int = getattr(socket, "MSG_EOR", 0) if sys.platform == "linux" else 0
 _BURST_BYTES = 16 * 1024
@@ -417,8 +419,9 @@ class TcpListener(StreamListener):
         self._socket.setblocking(False)
         # Connections inherit these options, which are those of trio's streams.
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        with suppress(AttributeError, OSError):
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        if _NOTSENT_LOWAT is not None:
+            with suppress(OSError):
+                self._socket.setsockopt(socket.IPPROTO_TCP, _NOTSENT_LOWAT, _UNSENT_BYTES)
         #: How many connections may still be accepted before other tasks run.
         self._left = 0
 
