@@ -140,11 +140,12 @@ async def test_a_stop_does_not_wait_for_the_deferred_partitions(node, opened):
     assert len(node.partitions()) == len(TOPICS)
 
 
-@pytest.mark.parametrize(("probes_after_s", "returns_after_s"), [(None, 2), (8, 10)])
-async def test_a_lease_grace_begins_when_a_worker_could_return(
-    clock, opened, probes_after_s, returns_after_s
-):
-    """The job's partition opens first, and the start takes longer than a grace."""
+@asynccontextmanager
+async def _restarting_beside_a_job(clock, opened):
+    """Yield a starting node, and the blocked line of a worker with a running job.
+
+    The job's partition opens first, and the start takes longer than a grace.
+    """
     async with _stopped(clock) as node:
         await node.start()
         line = Line(node)
@@ -153,14 +154,49 @@ async def test_a_lease_grace_begins_when_a_worker_could_return(
             line.block()
             await node.stop()
             await launch(node, opened)
-            async with node.library() as db, db.consume("t21", group="g", mode="shared") as others:
-                if probes_after_s:
-                    await Api(node).send("GET", "http://localhost/ready")
-                await node.settled()
-                assert await received(others, probes_after_s or 0) == []
-                if probes_after_s:
-                    await Api(node).send("GET", "http://localhost/ready")
-                assert await received(others, returns_after_s - (probes_after_s or 0)) == []
-                line.unblock()
-                assert await received(others, 10) == []
+            yield node, line
+            line.unblock()
             await job.ack()
+
+
+@asynccontextmanager
+async def _other_worker(node):
+    async with node.library() as db, db.consume("t21", group="g", mode="shared") as events:
+        yield events
+
+
+async def _probe(node):
+    return (await Api(node).send("GET", "http://localhost/ready")).status_code
+
+
+async def test_a_lease_grace_begins_when_a_worker_could_return(clock, opened):
+    async with _restarting_beside_a_job(clock, opened) as (node, line), _other_worker(node) as other:
+        await node.settled()
+        assert await received(other, 2) == []
+        line.unblock()
+        assert await received(other, 10) == []
+
+
+async def test_a_lease_grace_begins_when_the_workers_balancer_has_probed(clock, opened):
+    async with _restarting_beside_a_job(clock, opened) as (node, line):
+        await node.settled()
+        await trio.sleep(9)
+        assert await _probe(node) == 200
+        async with _other_worker(node) as other:
+            assert await received(other, 4) == []
+            line.unblock()
+            assert await received(other, 10) == []
+
+
+@pytest.mark.parametrize(("joins_after_s", "starts_after_s"), [(0, 5), (7.2, 7.2)])
+async def test_a_lease_grace_does_not_wait_for_a_prober_that_stays_away(
+    clock, opened, joins_after_s, starts_after_s
+):
+    async with _restarting_beside_a_job(clock, opened) as (node, _):
+        assert await _probe(node) == 503
+        await node.settled()
+        ready_s = trio.current_time()
+        await trio.sleep(joins_after_s)
+        async with _other_worker(node) as other:
+            await start(other)
+            assert trio.current_time() - ready_s == pytest.approx(starts_after_s, abs=0.15)

@@ -24,20 +24,17 @@ async def test_only_each_probers_first_success_counts():
     node.note_ready()
     for prober in "aba":
         await trio.sleep(1)
-        node.note_probe(prober, is_ready=True)
+        node.note_probe(prober)
     assert node.since_s == 2
 
 
-@pytest.mark.parametrize(("returns_after_s", "since_s"), [(7, 7), (11, 10)])
-async def test_a_prober_that_was_refused_is_awaited_for_a_while(returns_after_s, since_s):
+@pytest.mark.parametrize(("probes_after_s", "since_s"), [(7, 7), (11, 0)])
+async def test_a_balancer_may_notice_a_start_for_a_while(probes_after_s, since_s):
     node = Reachability()
-    node.note_probe("balancer", is_ready=False)
     node.note_ready()
-    node.note_probe("other", is_ready=True)
-    await trio.sleep(6)
-    assert not node.has_begun()
-    await trio.sleep_until(returns_after_s)
-    node.note_probe("balancer", is_ready=True)
+    await trio.sleep(probes_after_s)
+    assert node.may_be_unnoticed() == bool(since_s)
+    node.note_probe("balancer")
     assert node.since_s == since_s
 
 
@@ -56,8 +53,9 @@ async def test_a_supervisor_hears_of_each_new_way_to_its_machine():
     heard = []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(machine.follow, lambda: heard.append(trio.current_time()))
-        machine.note_probe("gone", is_ready=False)
         machine.note_ready()
+        await trio.sleep(7)
+        machine.note_probe("balancer")
         await trio.sleep(30)
         nursery.cancel_scope.cancel()
-    assert heard == [10]
+    assert heard == [0, 7]

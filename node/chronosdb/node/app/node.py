@@ -461,6 +461,7 @@ class Node:
         repeats = RepeatLog()
         grace_rules = backend.consumers.grace_rules
         grace_rules.reachable_s = lambda: self.life.reachability.since_s
+        grace_rules.may_be_unnoticed = self.life.reachability.may_be_unnoticed
         opener.context = partial(partition_context, mode.metadata, grace_rules, repeats)
         clock.on_step.append(broker.review_times)
         loans = LoanCollector(broker, backend.consumers)

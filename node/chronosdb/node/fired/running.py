@@ -142,7 +142,9 @@ class RunningJobs:
             if not self._consumers.has_member(leader.id.topic, group, runner.worker.member)
         }
         for key, checks in followed.silent.items():
-            if checks > _SPARE_CHECKS + rules.grace_ms / 1000 and key not in followed.losing:
+            # A balancer's first probe after a start moves the time since when workers can return.
+            silent_s = min(checks, trio.current_time() - rules.reachable_s())
+            if silent_s > _SPARE_CHECKS + rules.grace_ms / 1000 and key not in followed.losing:
                 _declare_lost(leader, followed, key)
 
     def _forget(self, followed: _Followed, key: tuple[str, int]) -> None:

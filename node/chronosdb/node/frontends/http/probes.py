@@ -54,8 +54,8 @@ class Endpoints(ABC):
     async def _serve(self, path: str, exchange: Exchange) -> None:
         exchange.is_probe = True
         status, content_type, body = await self.respond(path, exchange.credentials())
-        if path == "/ready":
-            self.life.reachability.note_probe(exchange.remote.address, is_ready=status == 200)
+        if path == "/ready" and status == 200:
+            self.life.reachability.note_probe(exchange.remote.address)
         headers = {b"content-type": content_type.encode()}
         if status == 401:
             headers[b"www-authenticate"] = b"Bearer"

@@ -30,6 +30,7 @@ from typing import Final, NamedTuple, Protocol
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import LeaseReport, Member
+from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
 from chronosdb.node.partition.stored.records import (
@@ -73,6 +74,8 @@ class GraceRules:
     #: Tells since when members can reach this node, in seconds on the monotonic clock. A time in the
     #: future may yet become earlier.
     reachable_s: Callable[[], float] = lambda: 0.0
+    #: Tells whether a balancer may yet notice this node's start, which would make that time later.
+    may_be_unnoticed: Callable[[], bool] = lambda: False
 
 
 class _Group(Protocol):
@@ -86,6 +89,7 @@ class _Group(Protocol):
     settings: Mapping[str, int]
     limiter: KeyLimiter | None
     borrowed: Borrowed | None
+    pool: Pool
 
     @property
     def leases(self) -> GroupQueue | Borrowed: ...
@@ -183,6 +187,13 @@ class Grace:
         pulled_ms = min(self._pulled_until_ms, begun_ms + self._pulled_wait_ms)
         return max(begun_ms + self._rules.grace_ms, pulled_ms)
 
+    def _awaits_balancer(self) -> bool:
+        """Tell whether the grace period goes on, as all members may be behind a slow balancer.
+
+        That delays no event, because the group has no member to send it to.
+        """
+        return self._is_waiting and not self._group.pool.members and self._rules.may_be_unnoticed()
+
     def close(self) -> None:
         """Leave the roster as it is, for the next leader."""
         self._is_closed = True
@@ -230,6 +241,8 @@ class Grace:
 
         A member that has reconnected gets a whole grace period for its answer.
         """
+        if self._awaited and self._rules.may_be_unnoticed():  # See `_awaits_balancer`.
+            self._host.agenda.soon(self._check_deadlines)
         for member in members if self._awaited or self._absent else ():
             if (entry := member.entry) not in self._awaited and entry not in self._absent:
                 continue
@@ -518,7 +531,8 @@ class Grace:
             self._host.agenda.soon(self._check_deadlines)
             return
         if (until_ms := self._until_ms(now_ms)) <= now_ms:
-            self._end_grace_period()
+            if not self._awaits_balancer():
+                self._end_grace_period()
             until_ms = now_ms + _STALL_CHECK_MS
         self.review()
         deadlines_ms = [absence.until_ms for absence in self._absent.values()]
