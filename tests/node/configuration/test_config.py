@@ -39,6 +39,7 @@ OTHER = {
     "kafka_advertise": "broker.test:9092",
     "kafka_auto_create": "false",
     "kafka_partitions": "6",
+    "kafka_rejoin_grace": "15s",
     "insecure_i_know": "true",
     "tls_cert": "n1.pem",
     "tls_key": "n1.key",

@@ -540,6 +540,16 @@ class Node:
         overview.add_check(scrubber.problems)
         return scrubber
 
+    def _coordinator(self, mode: NodeMode, consumers: Consumers) -> Coordinator:
+        return Coordinator(
+            mode.metadata,
+            mode.fanout,
+            consumers,
+            mode.may_lead,
+            self._env.random,
+            rejoin_grace_ms=self._config.kafka_rejoin_grace_ms,
+        )
+
     def _backend(
         self, identity: Identity, mode: NodeMode, broker: Broker, server: Server, load: LoopLoad
     ) -> Backend:
@@ -548,7 +558,7 @@ class Node:
         fanout = mode.fanout
         grace_ms = self._config.lease_grace_ms
         consumers = Consumers(broker, mode.owners, grace_ms, self._config.reconnect_grace_ms)
-        coordinator = Coordinator(metadata, fanout, consumers, mode.may_lead, env.random)
+        coordinator = self._coordinator(mode, consumers)
         schedules = Schedules(env, metadata, broker, fanout, mode.scheduler_leadership)
         accounts = Accounts(metadata, env.clock)
         groups = GroupAdmin(broker, consumers, coordinator, fanout, env.clock)

@@ -134,6 +134,14 @@ class Config:
         low="1",
         high=str(MAX_PARTITIONS_PER_TOPIC),
     )
+    kafka_rejoin_grace_ms: int = setting(
+        "0s",
+        DURATION,
+        "After a planned restart, the time that a Kafka group's members get to reach its coordinator. "
+        "0s: only until none has for 3s. 15s lets slow ones keep their jobs, but a dead one's "
+        "partitions wait as long.",
+        high="30m",
+    )
     insecure_i_know: bool = setting(
         "false",
         BOOLEAN,

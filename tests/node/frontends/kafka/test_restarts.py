@@ -10,8 +10,15 @@ from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.groups.kafka import transfers
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wire.errors import Overloaded
-from tests.support.kafka import RawKafka, kafka_cluster, produce_fields, record, record_batch
-from tests.support.kafka_member import SESSION_S, assignment, coordinator, stable_pair
+from tests.support.kafka import (
+    RawKafka,
+    kafka_broker,
+    kafka_cluster,
+    produce_fields,
+    record,
+    record_batch,
+)
+from tests.support.kafka_member import SESSION_S, Member, assignment, coordinator, stable_pair
 
 pytestmark = pytest.mark.long
 
@@ -63,16 +70,6 @@ async def test_a_session_goes_on_while_the_node_is_down(node):
     assert await leader.heartbeats(2) is ErrorCode.rebalance_in_progress
 
 
-async def beating_pair(node, interval_s=1):
-    """Return a stable pair whose coordinator knows how often they send heartbeats."""
-    members = await stable_pair(node)
-    for pause_s in (interval_s, 0):
-        for member in members:
-            await member.heartbeat()
-        await trio.sleep(pause_s)
-    return members
-
-
 async def test_a_member_that_has_hung_up_is_not_passed_on(node):
     leader, gone = await stable_pair(node)
     await gone.raw.stream.aclose()
@@ -110,32 +107,48 @@ async def test_a_member_that_closes_in_turn_during_a_stop_is_passed_on(node):
     assert await members[1].heartbeat() is ErrorCode.none
 
 
-async def test_a_member_that_dies_during_a_restart_is_missed_after_three_heartbeats(node):
-    leader, _gone = await beating_pair(node)
+async def test_a_member_that_dies_during_a_restart_is_missed_within_a_heartbeat_interval(node):
+    leader, _gone = await stable_pair(node)
     await node.restart()
+    await trio.sleep(1.25)
     await reconnect([leader], node)
     assert await leader.heartbeats(2) is ErrorCode.none
-    assert await leader.heartbeats(2) is ErrorCode.rebalance_in_progress
+    await trio.sleep(1)
+    assert await leader.heartbeat() is ErrorCode.rebalance_in_progress
+
+
+async def test_a_new_member_does_not_wait_for_those_that_died_during_a_restart(node):
+    await stable_pair(node)
+    await node.restart()
+    newcomer = await Member.connect(node)
+    with trio.fail_after(0.1):
+        assert len((await newcomer.join()).members) == 1
 
 
 @pytest.mark.parametrize(
-    ("interval_s", "down_s", "late_s"),
-    [(3, 0, 8), (0, 0, 8), (1, 3, 6)],
-    ids=["rare heartbeats", "unknown interval", "backoff"],
+    ("settings", "late_s"), [({}, 2), ({"kafka_rejoin_grace_ms": 8000}, 7)], ids=str
 )
-async def test_a_living_member_has_time_to_return(node, interval_s, down_s, late_s):
-    leader, late = await (beating_pair(node, interval_s) if interval_s else stable_pair(node))
-    await node.stop()
-    await trio.sleep(down_s)
-    await node.start()
-    await reconnect([leader], node)
-    assert await leader.heartbeats(late_s) is ErrorCode.none
-    await reconnect([late], node)
-    assert await late.commit(1) is ErrorCode.none
+async def test_a_living_member_has_time_to_return(clock, settings, late_s):
+    async with kafka_broker(clock, **settings) as (node, _, _):
+        leader, late = await stable_pair(node)
+        await node.restart()
+        await reconnect([leader], node)
+        assert await leader.heartbeats(late_s) is ErrorCode.none
+        await reconnect([late], node)
+        assert await late.commit(1) is ErrorCode.none
+
+
+async def test_a_new_member_waits_for_the_rejoin_grace(clock):
+    async with kafka_broker(clock, kafka_rejoin_grace_ms=6000) as (node, _, _):
+        await stable_pair(node)
+        await node.restart()
+        began_s = trio.current_time()
+        await (await Member.connect(node)).join()
+        assert trio.current_time() - began_s == pytest.approx(6, abs=0.6)
 
 
 async def test_members_keep_their_sessions_while_no_other_could_take_over(node):
-    members = await beating_pair(node)
+    members = await stable_pair(node)
     await node.restart()
     await trio.sleep(SESSION_S - 2)
     await reconnect(members, node)

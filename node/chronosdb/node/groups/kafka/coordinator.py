@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.kafka.membership import Membership, join_bytes
+from chronosdb.node.groups.kafka.membership import TAKEOVER_S, Membership, join_bytes
 from chronosdb.node.groups.kafka.transfers import TRANSFER_S, Transfers
 from chronosdb.node.groups.kafka.values import (
     MODE,
@@ -46,8 +46,6 @@ logger = logging.getLogger(__name__)
 #: The memory limit of all groups on one node.
 MEMORY_BYTES_MAX: Final = 256 * 1024 * 1024
 _TICK_S: Final = 0.5
-#: The time that a previous coordinator's members get to arrive: Kafka's heartbeat interval.
-_TAKEOVER_S: Final = 3.0
 
 
 class Coordinator:
@@ -60,12 +58,15 @@ class Coordinator:
         consumers: Consumers,
         has_lease: Callable[[], bool],
         random: RandomSource,
+        *,
+        rejoin_grace_ms: int,
     ) -> None:
         self._metadata = metadata
         self._fanout = fanout
         self._consumers = consumers
         self._has_lease = has_lease
         self._random = random
+        self._rejoin_grace_s = rejoin_grace_ms / 1000
         self._groups: dict[str, Membership] = {}
         self._created = Signal()
         #: An upper bound of the groups' memory, recounted when it reaches the limit.
@@ -153,7 +154,7 @@ class Coordinator:
 
     def _continue(self, name: str, data: bytes, age_s: float) -> None:
         try:
-            group = Membership.decode(data, age_s, trio.current_time(), _TAKEOVER_S)
+            group = Membership.decode(data, age_s, trio.current_time(), self._rejoin_grace_s)
             self._reserve(group.nbytes)
         except (msgspec.DecodeError, Overloaded) as error:
             logger.warning("the members of Kafka group %r have to join again: %s", name, error)
@@ -258,7 +259,7 @@ class Coordinator:
             if trio.current_time() < self._returning_until_s:
                 raise GroupError(Reason.NOT_COORDINATOR)  # The member asks again.
             # The group had another coordinator. Its other members may still be consuming.
-            self._takeover_ends_s = trio.current_time() + _TAKEOVER_S
+            self._takeover_ends_s = trio.current_time() + TAKEOVER_S
         return Membership(self._takeover_ends_s)
 
     def _check_joinable(self, topic: str, name: str) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from math import inf
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -33,10 +34,8 @@ from chronosdb.node.groups.kafka.values import (
 MEMBERS_MAX: Final = 4096
 SESSION_TIMEOUT_MIN_S: Final = 1.0
 SESSION_TIMEOUT_MAX_S: Final = 1800.0
-#: An inherited member may miss this many heartbeats, as Kafka advises for a session.
-_MISSED_HEARTBEATS: Final = 3
-#: Clients double their pause between attempts to connect, librdkafka up to this long.
-_BACKOFF_MAX_S: Final = 10.0
+#: The time that a previous coordinator's members get to arrive: Kafka's heartbeat interval.
+TAKEOVER_S: Final = 3.0
 
 OnJoined: TypeAlias = Callable[[Joined | GroupError], None]
 OnAssigned: TypeAlias = Callable[[Assignment | GroupError], None]
@@ -54,12 +53,6 @@ class _Member:
     joining: OnJoined | None = None
     syncing: OnAssigned | None = None
     client: Client | None = None
-    #: The time of its last heartbeat, unless it has joined or changed its coordinator since.
-    heartbeat_s: float | None = None
-    #: The longest time between two of its heartbeats, or 0 if that is unknown.
-    interval_s: float = 0.0
-    #: The time that an inherited member gets to reach this node. None once it has.
-    grace_s: float | None = None
 
     @property
     def instance_id(self) -> str | None:
@@ -69,19 +62,8 @@ class _Member:
     def has_hung_up(self) -> bool:
         return self.client is not None and self.client.has_hung_up
 
-    def hear(self, now_s: float) -> None:
-        self.heard_s = now_s
-        self.grace_s = None
-        if self.has_hung_up:
-            self.client = None  # It has another connection.
-
     def save(self, now_s: float) -> _SavedMember:
-        silent_s = now_s - self.heard_s
-        is_away = self.grace_s is not None
-        interval_s = self.interval_s
-        if interval_s and self.heartbeat_s is not None:  # Some clients send none during a job.
-            interval_s = max(interval_s, now_s - self.heartbeat_s)
-        return _SavedMember(self.id, self.request, self.assignment, silent_s, interval_s, is_away)
+        return _SavedMember(self.id, self.request, self.assignment, now_s - self.heard_s)
 
     def is_expired(self, now_s: float) -> bool:
         is_silent = now_s - self.heard_s >= self.request.session_timeout_s
@@ -99,20 +81,10 @@ class _SavedMember(msgspec.Struct, frozen=True, array_like=True):
     request: Join
     assignment: Assignment
     silent_s: float
-    interval_s: float
-    #: Whether it has not reached the previous coordinator either.
-    is_away: bool
 
-    def restore(self, age_s: float, now_s: float, least_s: float) -> _Member:
-        session_s = self.request.session_timeout_s
-        silent_s = self.silent_s + age_s
-        heard_s = now_s - min(silent_s, session_s - least_s)
-        member = _Member(self.id, self.request, heard_s, self.assignment, is_new=False)
-        member.interval_s = self.interval_s
-        backoff_s = min(2 * (silent_s if self.is_away else age_s), _BACKOFF_MAX_S)
-        heartbeats_s = _MISSED_HEARTBEATS * self.interval_s or session_s
-        member.grace_s = max(heartbeats_s, backoff_s + self.interval_s, least_s)
-        return member
+    def restore(self, age_s: float, now_s: float) -> _Member:
+        silent_s = min(self.silent_s + age_s, self.request.session_timeout_s - TAKEOVER_S)
+        return _Member(self.id, self.request, now_s - silent_s, self.assignment, is_new=False)
 
 
 class _Saved(msgspec.Struct, frozen=True, array_like=True):
@@ -145,8 +117,13 @@ class Membership:
         self._issued: dict[str, float] = {}
         #: The end of the current round of a rebalance.
         self._deadline_s = 0.0
-        #: Since when inherited members have been able to reach this node.
+        #: The members that are inherited from another coordinator, and have not reached this one.
+        self._missing: dict[_Member, None] = {}
+        #: Since when they have been able to.
         self.reachable_s = 0.0
+        #: The time that they get from then at least, and when the latest of them has returned.
+        self._grace_s = 0.0
+        self._returned_s = -inf
 
     def hand_over(self, now_s: float) -> bytes | None:
         """Close the group, and return what another coordinator needs to go on, if anything.
@@ -165,16 +142,18 @@ class Membership:
         return msgspec.msgpack.encode(saved, order="deterministic")
 
     @classmethod
-    def decode(cls, data: bytes, age_s: float, now_s: float, least_s: float) -> Membership:
+    def decode(cls, data: bytes, age_s: float, now_s: float, grace_s: float) -> Membership:
         """Continue a group that was handed over `age_s` ago. Raises msgspec.DecodeError.
 
-        Its sessions have gone on meanwhile, but each member gets `least_s` to find this node.
+        Its sessions have gone on meanwhile, but none ends within `TAKEOVER_S`. For `grace_s`, no
+        member is removed merely because it is missing.
         """
         saved = _DECODER.decode(data)
         group = cls()
         for one in saved.members:
-            member = one.restore(age_s, now_s, least_s)
+            member = one.restore(age_s, now_s)
             group._members[member.id] = member
+            group._missing[member] = None
             if member.instance_id:
                 group._static[member.instance_id] = member
             group.topics += Counter(one.request.topics)
@@ -182,6 +161,7 @@ class Membership:
         group.protocol_type = saved.protocol_type
         group.protocol = saved.protocol
         group.reachable_s = now_s
+        group._grace_s = grace_s
         group._leader = saved.leader
         group._begin_round(saved.state, now_s)
         return group
@@ -235,14 +215,14 @@ class Membership:
         self.topics += Counter(request.topics)
         self.topics -= Counter(member.request.topics)
         member.request = request
-        member.hear(now_s)
-        member.heartbeat_s = None
+        self._hear(member, now_s)
         if current is not None:
             respond(current)
             return
         member.refuse_waiting(Reason.REBALANCE_IN_PROGRESS)
         member.joining = respond
         self._rebalance(now_s)
+        self._remove_missing(now_s)
 
     def sync(
         self,
@@ -270,10 +250,8 @@ class Membership:
 
     def heartbeat(self, caller: Caller, now_s: float) -> None:
         """Extend a member's session. Raises GroupError if the member has to join again."""
-        member = self._renew(caller, now_s)
-        if member.heartbeat_s is not None:
-            member.interval_s = max(member.interval_s, now_s - member.heartbeat_s)
-        member.heartbeat_s = now_s
+        self._renew(caller, now_s)
+        self._remove_missing(now_s)  # After this response, it would learn that an interval later.
         self._check_not_preparing()
 
     def attach(self, caller: Caller, client: Client) -> None:
@@ -321,10 +299,11 @@ class Membership:
             for member in self._members.values()
             if member.is_expired(now_s) or (is_overdue and self._delays_rebalance(member))
         ]
-        if gone := gone or self._missing(now_s):
+        if gone:
             self._remove(gone, now_s)
         elif self.state is State.PREPARING:
             self._start_generation_if_ready(now_s)
+        self._remove_missing(now_s)
 
     def close(self) -> None:
         """Refuse all waiting requests, before the group is discarded."""
@@ -342,13 +321,22 @@ class Membership:
             raise GroupError(Reason.FENCED_INSTANCE_ID)
         return member
 
-    def _missing(self, now_s: float) -> list[_Member]:
-        """Return the inherited members that are overdue, if another could take their partitions."""
-        members = self._members.values()
-        if all(one.grace_s is not None for one in members):
-            return []
-        waited_s = now_s - self.reachable_s
-        return [one for one in members if one.grace_s is not None and waited_s >= one.grace_s]
+    def _remove_missing(self, now_s: float) -> None:
+        """Remove the inherited members that are overdue, if another can take their partitions.
+
+        Without a grace, the group waits no longer than one that forms again after a crash.
+        """
+        due_s = max(self.reachable_s + self._grace_s, self._returned_s + TAKEOVER_S)
+        if now_s >= due_s and 0 < len(self._missing) < len(self._members):
+            self._remove(list(self._missing), now_s)
+
+    def _hear(self, member: _Member, now_s: float) -> None:
+        member.heard_s = now_s
+        if member in self._missing:
+            del self._missing[member]
+            self._returned_s = now_s
+        if member.has_hung_up:
+            member.client = None  # It has another connection.
 
     def _check_not_preparing(self) -> None:
         if self.state is State.PREPARING:
@@ -358,7 +346,7 @@ class Membership:
         member = self._find(caller)
         if caller.generation != self.generation:
             raise GroupError(Reason.ILLEGAL_GENERATION)
-        member.hear(now_s)
+        self._hear(member, now_s)
         return member
 
     def _check_protocols(self, request: Join, member: _Member | None) -> None:
@@ -419,6 +407,7 @@ class Membership:
         for member in members:
             member.refuse_waiting(Reason.UNKNOWN_MEMBER_ID)
             del self._members[member.id]
+            self._missing.pop(member, None)
             self._static.pop(member.instance_id or "", None)
             self.topics -= Counter(member.request.topics)
         if self._members:
