@@ -17,6 +17,7 @@ from tests.support.in_cluster import cluster
 
 pytestmark = pytest.mark.long
 PULL = "/topics/t/groups/g/pull"
+PREFER = b"prefer: wait=30"
 PARSERS = pytest.mark.parametrize("newline", [b"\r\n", b"\n"], ids=["strict", "fallback"])
 
 
@@ -88,8 +89,7 @@ async def test_a_request_whose_client_left_during_the_start_is_not_stored(clock)
     async with standalone_api(clock) as (api, node):
         await launch_slowly(node)
         async with connected(node.node.http) as stream:
-            head, _, rest = request("events", payload="x", after="1h").partition(b"\r\n")
-            await stream.send_all(head + b"\r\nprefer: wait=30\r\n" + rest)
+            await stream.send_all(request("events", PREFER, payload="x", after="1h"))
             await trio.sleep(0.01)
         await node.settled()
         assert await api.pages("/topics/t/events") == []
@@ -217,15 +217,15 @@ async def test_a_draining_node_leases_nothing_and_sends_its_client_elsewhere(clo
         assert {event["attempt"] for event in events} == {1}
 
 
-def get(path, newline):
-    return b"GET " + path + b" HTTP/1.1" + newline + b"host: localhost" + newline * 2
+def get(path, newline, header=PREFER):
+    return newline.join([b"GET " + path + b" HTTP/1.1", b"host: localhost", header, b"", b""])
 
 
-async def keep_busy(stream, newline=b"\r\n", path=b"/api/v1/topics"):
+async def keep_busy(stream, newline=b"\r\n", path=b"/api/v1/topics", header=PREFER):
     """Send three requests, over a little more than a second."""
     for pause_s in (0, 0.6, 0.6):
         await trio.sleep(pause_s)
-        await stream.send_all(get(path, newline))
+        await stream.send_all(get(path, newline, header))
         assert (await reply_on(stream)).status == 200
 
 
@@ -262,11 +262,23 @@ async def test_an_idle_connection_holds_up_a_stop_until_the_port_is_quiet(
         assert await stream.receive_some() == b""
 
 
+@everywhere
+@PARSERS
+@pytest.mark.parametrize("header", [b"accept: */*", b"prefer: wait=0", b"prefer: respond-async"])
+async def test_an_idle_client_that_allows_no_wait_does_not_hold_up_a_stop(
+    clock, start, newline, header
+):
+    async with start(clock) as (_, world), connected(first(world).node.http) as stream:
+        await keep_busy(stream, newline, header=header)
+        assert await time_to_stop(first(world)) < 0.2
+        assert await stream.receive_some() == b""
+
+
 @pytest.mark.parametrize(("start", "stop_s"), [(standalone_api, 0), (cluster_api, 1)])
 async def test_only_a_cluster_waits_for_what_follows_a_single_request(clock, start, stop_s):
     async with start(clock) as (_, world), connected(first(world).node.http) as stream:
         await trio.sleep(2)
-        await call(stream, "events", payload="x")
+        await call(stream, "events", PREFER, payload="x")
         assert await time_to_stop(first(world)) == pytest.approx(stop_s, abs=0.2)
 
 
@@ -397,6 +409,16 @@ async def test_a_refused_upload_does_not_hold_up_a_stop(clock):
         assert (await reply_on(stream)).status == 404
         with trio.fail_after(1.1):
             await node.stop()
+
+
+@everywhere
+@PARSERS
+async def test_an_upload_that_has_stalled_earlier_does_not_hold_up_a_stop(clock, start, newline):
+    async with start(clock) as (_, world), connected(first(world).node.http) as stream:
+        await stream.send_all(request("events", payload="x").replace(b"\r\n", newline)[:-5])
+        await trio.sleep(1)
+        assert await time_to_stop(first(world)) < 0.3
+        assert (await reply_on(stream)).status == 503
 
 
 @everywhere

@@ -170,7 +170,10 @@ async def _probe(node):
 
 
 async def test_a_lease_grace_begins_when_a_worker_could_return(clock, opened):
-    async with _restarting_beside_a_job(clock, opened) as (node, line), _other_worker(node) as other:
+    async with (
+        _restarting_beside_a_job(clock, opened) as (node, line),
+        _other_worker(node) as other,
+    ):
         await node.settled()
         assert await received(other, 2) == []
         line.unblock()

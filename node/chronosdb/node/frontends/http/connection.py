@@ -85,6 +85,8 @@ class Connection:
         self._had_extra_time = False
         #: Whether it has answered a request, and no other has begun.
         self._is_kept = False
+        #: The `Prefer` header of its latest request.
+        self.prefer = b""
 
     def end_if_idle(self) -> None:
         """End a connection that is between two requests."""
@@ -114,6 +116,7 @@ class Connection:
         """Serve the next request, and return whether another may follow."""
         head = await self._next_head()
         self._is_kept = False
+        self.prefer = head.headers.get(b"prefer", b"")
         exchange = _Exchange(self, head)
         self.input.on_end = exchange.abandon
         if self.input.has_ended:
@@ -265,8 +268,8 @@ class _Exchange(Exchange):
         return part
 
     @override
-    def _waiting_for_client(self) -> AbstractContextManager[trio.CancelScope]:
-        return self._connection.port.traffic.waiting_for(self._connection.stream)
+    def _waiting_for_client(self, *, is_input: bool) -> AbstractContextManager[trio.CancelScope]:
+        return self._connection.port.traffic.waiting_for(self._connection.stream, is_input=is_input)
 
     @override
     async def _receive(self) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -28,6 +29,8 @@ STATUS_LINES: Final = {status: b"HTTP/1.1 %d %s" % (status, why) for status, why
 #: Responses with these statuses have neither a body nor a length.
 WITHOUT_BODY: Final = frozenset({204, 304})
 _FIRST_COUNTS: Final = frozenset({b"content-type", b"content-encoding", b"content-length"})
+#: The preference `wait` of RFC 7240, section 4.3.
+_PREFERRED_WAIT: Final = re.compile(rb'(?i)(?:^|,)\s*wait\s*=\s*"?([0-9]+)"?\s*(?:[;,]|$)')
 
 #: Header values by lowercase name.
 Headers: TypeAlias = dict[bytes, bytes]
@@ -117,7 +120,7 @@ class Exchange(ABC):
     async def receive(self) -> bytes:
         """Wait for the next part of the body, or raise Disconnected."""
         if not self.has_stalled:
-            with self._waiting_for_client():
+            with self._waiting_for_client(is_input=True):
                 return await self._receive()
         self.has_stalled = True
         raise Disconnected
@@ -164,7 +167,7 @@ class Exchange(ABC):
         self.unsent_bytes -= len(body)
 
     @abstractmethod
-    def _waiting_for_client(self) -> AbstractContextManager[trio.CancelScope]:
+    def _waiting_for_client(self, *, is_input: bool) -> AbstractContextManager[trio.CancelScope]:
         """Return a scope that a stop cancels if the client stalls; see `Traffic.waiting_for`."""
 
     @abstractmethod
@@ -189,7 +192,7 @@ class Exchange(ABC):
             while pieces:
                 share.resize(left)
                 scope.deadline = trio.current_time() + PIECE_S
-                with self._waiting_for_client() as wait:
+                with self._waiting_for_client(is_input=False) as wait:
                     await self._write(pieces[0])
                 if wait.cancelled_caught:
                     self.has_stalled = True
@@ -204,6 +207,12 @@ class Exchange(ABC):
 
 #: Answers a request, or raises Disconnected.
 App: TypeAlias = Callable[[Exchange], Awaitable[None]]
+
+
+def preferred_wait_s(header: bytes) -> float:
+    """Return the wait that a `Prefer` header allows. With one, a caller opts in to a restart's waits."""
+    found = _PREFERRED_WAIT.search(header)
+    return float(found[1]) if found else 0.0
 
 
 def _pieces(body: bytes, start: int) -> list[bytes]:

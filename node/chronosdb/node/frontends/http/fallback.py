@@ -83,6 +83,7 @@ async def serve_asgi(
         await send({"type": "websocket.close"})  # Refuses the handshake with status 403.
         return
     exchange = _Exchange(scope, send, connection)
+    connection.prefer = exchange.headers.get(b"prefer", b"")
     port = connection.port
     async with trio.open_nursery() as nursery:
         nursery.start_soon(exchange.pass_input, receive)
@@ -136,8 +137,8 @@ class _Exchange(Exchange):
             await self._send({"type": "http.response.body"})
 
     @override
-    def _waiting_for_client(self) -> AbstractContextManager[trio.CancelScope]:
-        return self._connection.port.traffic.waiting_for(self._connection.stream)
+    def _waiting_for_client(self, *, is_input: bool) -> AbstractContextManager[trio.CancelScope]:
+        return self._connection.port.traffic.waiting_for(self._connection.stream, is_input=is_input)
 
     @override
     async def _receive(self) -> bytes:
@@ -177,7 +178,7 @@ class _HypercornStream:
         self.linger = connection.linger
 
     async def send_all(self, data: bytes) -> None:
-        with self._traffic.waiting_for(self._stream) as wait:
+        with self._traffic.waiting_for(self._stream, is_input=False) as wait:
             await self._stream.send_all(data)
         if wait.cancelled_caught:
             raise trio.TooSlowError

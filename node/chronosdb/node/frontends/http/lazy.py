@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from chronosdb.node.api.service import Service
-from chronosdb.node.frontends.http.exchange import App, Disconnected, Exchange
+from chronosdb.node.frontends.http.exchange import App, Disconnected, Exchange, preferred_wait_s
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.life_cycle import LifeCycle, Stage
 
 #: The longest wait for a start, which is the limit for any request's processing.
 _START_WAIT_MAX_S: Final = 30.0
-#: The preference `wait` of RFC 7240, section 4.3.
-_PREFERRED_WAIT: Final = re.compile(
-    r'(?:^|,)\s*wait\s*=\s*"?([0-9]+)"?\s*(?:[;,]|$)', re.IGNORECASE
-)
 
 
 class LazyApplication:
@@ -55,9 +50,9 @@ async def wait_for_start(life: LifeCycle, exchange: Exchange) -> None:
     Raises:
         HttpError: the start is held up by other nodes.
     """
-    preferred = _PREFERRED_WAIT.search(exchange.header(b"prefer"))
-    if preferred:  # Any other caller may count on a prompt 503 to try another node.
-        await life.wait_for_start(min(float(preferred[1]), _START_WAIT_MAX_S))
+    # A caller that does not ask may count on a prompt 503 to try another node.
+    if wait_s := preferred_wait_s(exchange.headers.get(b"prefer", b"")):
+        await life.wait_for_start(min(wait_s, _START_WAIT_MAX_S))
     if exchange.is_abandoned:  # It may have sent the request to another node since.
         raise Disconnected
     if life.stage is Stage.STARTING and life.lacks_majority:

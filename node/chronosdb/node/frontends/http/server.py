@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 import trio
 
 from chronosdb.node.frontends.http.connection import Connection, Port
-from chronosdb.node.frontends.http.exchange import App, Remote
+from chronosdb.node.frontends.http.exchange import App, Remote, preferred_wait_s
 from chronosdb.node.frontends.http.pacing import Decision, FirstPublish, HttpAdmission
 from chronosdb.node.frontends.http.parsing import Unparsable
 from chronosdb.node.frontends.http.traffic import CHECK_S
@@ -79,8 +79,8 @@ class Server:
         self._connections = 0
         #: The connections that are past their handshakes, as an ordered set.
         self._served: dict[Connection, None] = {}
-        #: Those of them whose clients may not know yet that the port is draining, when that began,
-        #: and when the last one found out.
+        #: Those of them whose clients allow a wait, and may not know yet that the port is draining;
+        #: when that began; and when the last one found out.
         self._kept: set[Connection] = set()
         self._drained_s = self._last_told_s = 0.0
         self._one_ended = Signal()
@@ -140,7 +140,7 @@ class Server:
     def drain(self) -> None:
         """Go on serving, but close each connection after its next response."""
         self._port.draining.set()
-        self._kept = set(self._served)
+        self._kept = {one for one in self._served if preferred_wait_s(one.prefer)}
         self._drained_s = self._last_told_s = trio.current_time()
 
     def _end_idle(self) -> None:
@@ -153,7 +153,7 @@ class Server:
         During a drain, a proxy reaches for the idle connections in its pool, so a close is likely to
         cross a request. In a cluster, they stay open for as long as that goes on. A standalone node
         closes them first, as nobody else serves its clients during its stop. A port that is quiet
-        closes them at once.
+        closes them at once, and so does any port if their clients have not sent `Prefer: wait`.
 
         If the wait is cancelled, so are the handlers, which then respond with an error.
         """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from math import inf
 from typing import Final, Protocol, final
 
@@ -25,6 +26,16 @@ class _Request(Protocol):
     status: int
 
 
+@dataclass(slots=True)
+class _Wait:
+    client: Stream
+    #: From when it is known to have lasted too long. Only a wait for input ends with any progress.
+    overdue_s: float
+    #: The bytes that the stream had transferred at the last check, and the checks since they changed.
+    transferred: int = -1
+    checks: int = 0
+
+
 @final
 class Traffic:
     """The requests of one port, and their waits for clients."""
@@ -34,8 +45,7 @@ class Traffic:
         #: When the first and the last request since the port was quiet have ended, probes aside.
         self._first_s = -inf
         self._last_s = -inf
-        #: Each wait's stream, its transferred bytes at the last check, and the checks since then.
-        self._waits: dict[trio.CancelScope, tuple[Stream, int, int]] = {}
+        self._waits: dict[trio.CancelScope, _Wait] = {}
 
     def begin(self, request: _Request) -> None:
         """Note that a request's head has arrived."""
@@ -63,10 +73,11 @@ class Traffic:
         return 2 * self._last_s - self._first_s
 
     @contextmanager
-    def waiting_for(self, client: Stream) -> Iterator[trio.CancelScope]:
+    def waiting_for(self, client: Stream, *, is_input: bool) -> Iterator[trio.CancelScope]:
         """Let `end_stalled` cancel a block that waits for a client to send or to read."""
+        overdue_s = trio.current_time() + _CHECKS_MAX * CHECK_S if is_input else inf
         with trio.CancelScope() as scope:
-            self._waits[scope] = client, -1, 0
+            self._waits[scope] = _Wait(client, overdue_s)
             try:
                 yield scope
             finally:
@@ -74,8 +85,9 @@ class Traffic:
 
     def end_stalled(self) -> None:
         """Cancel the waits that make no progress. Call this every `CHECK_S`."""
-        for scope, (client, before, checks) in self._waits.items():
-            transferred = client.transferred_bytes()
-            self._waits[scope] = client, transferred, checks + 1 if transferred == before else 1
-            if transferred == before and checks >= _CHECKS_MAX:
+        for scope, wait in self._waits.items():
+            transferred = wait.client.transferred_bytes()
+            wait.checks = wait.checks + 1 if transferred == wait.transferred else 0
+            wait.transferred = transferred
+            if wait.checks >= (1 if trio.current_time() >= wait.overdue_s else _CHECKS_MAX):
                 scope.cancel()
