@@ -201,5 +201,5 @@ async def test_a_lease_grace_does_not_wait_for_a_prober_that_stays_away(
         ready_s = trio.current_time()
         await trio.sleep(joins_after_s)
         async with _other_worker(node) as other:
-            await start(other)
+            (await other.receive(20)).keep_alive()
             assert trio.current_time() - ready_s == pytest.approx(starts_after_s, abs=0.15)
