@@ -137,8 +137,8 @@ class Config:
     kafka_rejoin_grace_ms: int = setting(
         "0s",
         DURATION,
-        "After a planned restart, the time that a Kafka group's members get to reach its coordinator. "
-        "0s: only until none has for 3s. 15s lets slow ones keep their jobs, but a dead one's "
+        "After a planned restart, the least time that a Kafka group waits for its members. It always "
+        "waits 3s after one has returned. 15s lets slow members keep their jobs, but a dead one's "
         "partitions wait as long.",
         high="30m",
     )
