@@ -117,6 +117,24 @@ async def test_a_member_that_dies_during_a_restart_is_missed_within_a_heartbeat_
     assert await leader.heartbeat() is ErrorCode.rebalance_in_progress
 
 
+async def test_members_that_return_in_turn_keep_their_jobs_while_the_group_rebalances(node):
+    first, second = await stable_pair(node)
+    third = await Member.connect(node)
+    for member in (third, first, second):
+        await member.start_join()
+    for member in (third, first, second):
+        await member.joined()
+    await first.sync(first, second, third)
+    await node.restart()
+    await reconnect([first, second, third], node)
+    assert await first.heartbeats(2) is ErrorCode.none
+    assert await second.heartbeat() is ErrorCode.none
+    await trio.sleep(1)
+    assert await first.heartbeat() is ErrorCode.rebalance_in_progress
+    await trio.sleep(1)
+    assert await third.commit(1) is ErrorCode.none
+
+
 async def test_a_new_member_does_not_wait_for_those_that_died_during_a_restart(node):
     await stable_pair(node)
     await node.restart()

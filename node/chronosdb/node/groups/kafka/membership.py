@@ -121,9 +121,10 @@ class Membership:
         self._missing: dict[_Member, None] = {}
         #: Since when they have been able to.
         self.reachable_s = 0.0
-        #: The time that they get from then at least, and when the latest of them has returned.
+        #: The time that they get from then at least.
         self._grace_s = 0.0
-        self._returned_s = -inf
+        #: When the first and the latest of the inherited members have returned.
+        self._first_return_s = self._last_return_s = -inf
 
     def hand_over(self, now_s: float) -> bytes | None:
         """Close the group, and return what another coordinator needs to go on, if anything.
@@ -324,17 +325,25 @@ class Membership:
     def _remove_missing(self, now_s: float) -> None:
         """Remove the inherited members that are overdue, if another can take their partitions.
 
-        Without a grace, the group waits no longer than one that forms again after a crash.
+        Without a grace, the group waits no longer than one that forms again after a crash. For that,
+        its rebalance begins earlier, since members learn of one only by their next heartbeat.
         """
-        due_s = max(self.reachable_s + self._grace_s, self._returned_s + TAKEOVER_S)
-        if now_s >= due_s and 0 < len(self._missing) < len(self._members):
-            self._remove(list(self._missing), now_s)
+        if (
+            0 < len(self._missing) < len(self._members)
+            and now_s >= self.reachable_s + self._grace_s
+        ):
+            if now_s >= self._last_return_s + TAKEOVER_S:
+                self._remove(list(self._missing), now_s)
+            elif now_s >= self._first_return_s + TAKEOVER_S:
+                self._rebalance(now_s)
 
     def _hear(self, member: _Member, now_s: float) -> None:
         member.heard_s = now_s
         if member in self._missing:
             del self._missing[member]
-            self._returned_s = now_s
+            if self._first_return_s == -inf:
+                self._first_return_s = now_s
+            self._last_return_s = now_s
         if member.has_hung_up:
             member.client = None  # It has another connection.
 
