@@ -183,6 +183,8 @@ async def test_a_lease_grace_begins_when_a_worker_could_return(clock, opened):
 async def test_a_lease_grace_begins_when_the_workers_balancer_has_probed(clock, opened):
     async with _restarting_beside_a_job(clock, opened) as (node, line):
         await node.settled()
+        async with _other_worker(node):  # A group's first member opens it, which begins the grace.
+            await trio.sleep(0.1)
         await trio.sleep(9)
         assert await _probe(node) == 200
         async with _other_worker(node) as other:
