@@ -32,6 +32,8 @@ _PYTEST: Final = (
     *("-m", "not soak"),
     *("-p", "compat_selection"),
     "--continue-on-collection-errors",
+    # Hypothesis cannot see referrers in the frozen heap. Today's pyproject.toml has this filter too.
+    *("-W", "ignore:It looks like `register_random` was passed an object"),
     *("-o", "faulthandler_timeout=300"),
     *("-o", "faulthandler_exit_on_timeout=true"),
 )
