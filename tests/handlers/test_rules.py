@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import replace
+from datetime import datetime
 from math import inf
 from pkgutil import iter_modules
 
@@ -19,7 +20,7 @@ from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
 from tests.handlers.rules import STARTS, judge, repeats, starts, too_lenient, topic, waiting
 from tests.handlers.steps import ALL_STEPS
 from tests.support.prometheus import needs_promtool
-from tests.support.reasons import parse
+from tests.support.reasons import in_files, note_clock_error, parse
 
 A = Job("a.0", "a", 0.2)
 B = Job("a.1", "a", 0.2)
@@ -651,6 +652,24 @@ def test_an_outcome_that_is_worse_than_on_redis_is_a_finding():
         {"tasks that started twice"}
     ]
     assert twin.compare(program, theirs, ours) == []
+
+
+@pytest.mark.parametrize(("on_redis_s", "is_worse"), [(20, False), (1, True)])
+def test_a_wait_is_compared_even_if_it_has_met_a_fault_on_redis(on_redis_s, is_worse):
+    program, ours = case([(A, 20)], kind="celery")
+    _, theirs = case([(A, on_redis_s)], kind="celery", spans=[Span("deploy", (0,), -2, -1)])
+    found = [one.tags for one in twin.compare(program, ours, theirs)]
+    assert found == [{"seconds of the longest wait"}] * is_worse
+
+
+def test_the_times_in_a_log_are_corrected_for_a_wrong_clock(tmp_path):
+    log = tmp_path / "m1.log"
+    for error_s, stamp in [(-5, "12:00:01"), (0, "12:00:07")]:
+        note_clock_error(log, error_s)
+        with log.open("a") as file:
+            file.write(f"2027-01-01 {stamp},000 jobs will run again: reason=nacked\n")
+    start_ms = 1000 * datetime.fromisoformat("2027-01-01 12:00").timestamp()
+    assert [one.at_s for one in in_files(tmp_path, start_ms)] == [6, 7]
 
 
 def test_only_steps_that_have_overlapped_are_a_pair():

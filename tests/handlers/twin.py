@@ -23,23 +23,23 @@ _NOISE = {
 }
 
 
-def outcomes(program, history):
-    """Return the figures of `_NOISE`. A higher one is worse."""
+def outcomes(program, history, timed=()):
+    """Return the figures of `_NOISE`. A higher one is worse.
+
+    The waits of the jobs in `timed` count even if they have met a fault.
+    """
     publishes = history.publishes
-    firsts = {}
-    for call in sorted(history.calls, key=lambda call: call.start_s):
-        firsts.setdefault(call.job, call.start_s)
+    firsts = _first_starts(history)
     # On any broker, a task runs again if its worker ends before its ack. Redis takes an hour for it.
     counts = Counter(one.job for one in history.calls if one.life.left_s >= history.end_s)
     owed = Ledger(program, history).owed_to(program.groups[0])
     killed = sum(life.plan.concurrency for life in history.lives if life.was_killed)
-    # The brokers and the workers take different times to start, which is not compared.
-    faults = history.periods_of("restart", "kill", "kill_consumer", "deploy", "freeze_consumer")
-    faults = widened([*faults, *(one[1:3] for one in history.read("overload"))], 5)
+    faults = _faults(history)
     pings = [one[1:3] for one in history.read("ping")]
     revokes = [one for one in history.read("revoke") if not overlap(faults, *one[1:3])]
     revoked = [(job, one.begin_s) for one in revokes for job in one.value]
-    waits = [(_ready_s(publishes[job]), firsts[job]) for job in owed & firsts.keys()]
+    timed = {*_calm_jobs(program, history), *timed} & firsts.keys()
+    waits = [(_ready_s(publishes[job]), firsts[job]) for job in timed]
     return {
         "tasks that never started": max(0, len(owed - firsts.keys()) - killed),
         "tasks that started early": sum(firsts[job] < publishes[job].due_s for job in firsts),
@@ -49,7 +49,30 @@ def outcomes(program, history):
             time_s < firsts.get(job, -inf) for job, time_s in revoked
         ),
         "seconds for a ping": _longest(pings, faults),
-        "seconds of the longest wait": _longest(waits, faults),
+        "seconds of the longest wait": _longest(waits, []),
+    }
+
+
+def _first_starts(history):
+    firsts = {}
+    for call in sorted(history.calls, key=lambda call: call.start_s):
+        firsts.setdefault(call.job, call.start_s)
+    return firsts
+
+
+def _faults(history):
+    """The brokers and the workers take different times to start, which is not compared."""
+    faults = history.periods_of("restart", "kill", "kill_consumer", "deploy", "freeze_consumer")
+    return widened([*faults, *(one[1:3] for one in history.read("overload"))], 5)
+
+
+def _calm_jobs(program, history):
+    """Return the jobs whose waits have met no fault."""
+    firsts, faults = _first_starts(history), _faults(history)
+    return {
+        job
+        for job in Ledger(program, history).owed_to(program.groups[0]) & firsts.keys()
+        if not overlap(faults, _ready_s(history.publishes[job]), firsts[job])
     }
 
 
@@ -84,7 +107,8 @@ def compare(program, history, on_redis):
     ]
     if history.calls and not on_redis.calls:
         findings.append(Finding("twin_runs", "no task has run on Redis", frozenset()))
-    theirs = outcomes(program, on_redis)
+    # The runs begin at different times, so a wait can meet a fault in only one of them.
+    theirs = outcomes(program, on_redis, _calm_jobs(program, history))
     for name, ours in outcomes(program, history).items():
         factor, amount = _NOISE[name]
         if ours > factor * theirs[name] + amount:

@@ -7,6 +7,8 @@ from datetime import datetime
 from typing import NamedTuple
 
 _LINE = re.compile(r"(?:run again|left out of this log): reason=(\w+)(?: topic=\S+ group=(\S+))?")
+_STAMP = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+")
+_CLOCK_ERROR = "the test has set this clock's error, in seconds: "
 
 
 class Reason(NamedTuple):
@@ -57,9 +59,18 @@ def collecting(take, now_s):
             logger.setLevel(level)
 
 
+def note_clock_error(log, error_s):
+    """Note in a log that the times of its further lines are wrong by `error_s`."""
+    with log.open("a") as file:
+        file.write(f"{_CLOCK_ERROR}{error_s}\n")
+
+
 def in_files(folder, start_ms):
     """Yield the reasons in the logs of real processes."""
     for path in folder.rglob("*.log"):
-        for line in filter(_LINE.search, path.read_text(errors="replace").splitlines()):
-            if stamp := re.search(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d+", line):
-                yield parse(datetime.fromisoformat(stamp[0]).timestamp() - start_ms / 1000, line)
+        zero_s = start_ms / 1000
+        for line in path.read_text(errors="replace").splitlines():
+            if line.startswith(_CLOCK_ERROR):
+                zero_s = start_ms / 1000 + float(line.removeprefix(_CLOCK_ERROR))
+            elif _LINE.search(line) and (stamp := _STAMP.search(line)):
+                yield parse(datetime.fromisoformat(stamp[0]).timestamp() - zero_s, line)

@@ -25,6 +25,7 @@ from tests.process.harness import NodeDied, chronos, free_port
 from tests.process.machine_cluster import Machine
 from tests.process.rolling_upgrade import level_of
 from tests.process.typescript.toolchain import build
+from tests.support.reasons import note_clock_error
 from tests.support.searching import searchable
 from tests.tidy.repository import ROOT
 
@@ -168,6 +169,7 @@ class RealMachine:
     def step_clock(self, seconds):
         self._error_s += seconds
         self._disturb()
+        note_clock_error(self._stage.folder / f"{self.name}.log", self._error_s)
 
     def _disturb(self, *, is_hung=False):
         file = os.open(self._errors, os.O_WRONLY | os.O_CREAT)
