@@ -483,3 +483,21 @@ async def test_a_relayed_client_gets_no_events_while_its_pings_are_overdue(three
     await silent.call(m.Ping)
     delivery = await silent.next_event()
     assert (delivery.sent_ms - delivery.published_ms > 500) == is_paused
+
+
+async def test_a_new_subscriber_gets_no_events_once_its_relay_is_silent(three, monkeypatch):
+    # A close would pass the cut in this network, although it cannot pass a node without power.
+    monkeypatch.setattr("chronosdb.client.network.connection.RELAYED_DEAD_S", 60)
+    partition = three.any.view.topics["t"].leaders.index("n2")
+    direct = await visit_node(three["n2"], "n2")
+    async with through(three, "n1") as db, db.consume("t", group="g", mode="shared") as events:
+        with trio.move_on_after(0.5):
+            await anext(events)
+        three.hosts.isolate("app", ["n1"])
+        await trio.sleep(6)
+        await direct.publish(event("m"), partition=partition)
+        await trio.sleep(0.5)
+        await direct.subscribe()
+        with trio.fail_after(1):
+            assert (await direct.next_event()).attempt == 1
+        three.hosts.heal()

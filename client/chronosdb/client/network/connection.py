@@ -211,6 +211,9 @@ class Connection:
         assert subscription not in self._sinks, "the subscription id is already in use"
         self._sinks[subscription] = sink
         self._leavers[subscription] = leave
+        if self.welcome.relayed_by and len(self._sinks) == 1:
+            # A node pauses deliveries through a silent relay only if the client has pinged before.
+            self.send_request(m.Ping)
 
     def unbind(self, subscription: int) -> None:
         """Discard further deliveries for `subscription`."""
