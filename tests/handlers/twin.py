@@ -61,14 +61,15 @@ def _first_starts(history):
 
 
 def _faults(history):
-    """The brokers and the workers take different times to start, which is not compared."""
+    """Return the periods that are not compared: brokers and workers take different times to start."""
     faults = history.periods_of("restart", "kill", "kill_consumer", "deploy", "freeze_consumer")
     return widened([*faults, *(one[1:3] for one in history.read("overload"))], 5)
 
 
 def _calm_jobs(program, history):
     """Return the jobs whose waits have met no fault."""
-    firsts, faults = _first_starts(history), _faults(history)
+    firsts = _first_starts(history)
+    faults = _faults(history)
     return {
         job
         for job in Ledger(program, history).owed_to(program.groups[0]) & firsts.keys()
