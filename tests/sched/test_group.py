@@ -265,6 +265,14 @@ def test_settled_runs_above_the_low_mark_are_skipped_after_a_restart():
     assert group.take(1, 4, 9, instant(0)) == [Grant(0, 2, 1), Grant(4, 5, 1), Grant(6, 7, 1)]
 
 
+def test_a_grant_that_skips_settled_runs_is_followed_by_the_next_position():
+    cursor = Cursor()
+    cursor.settle(2, 4)
+    group = GroupQueue(POLICY, cursor)
+    assert group.take(1, 3, 9, instant(0)) == [Grant(0, 2, 1), Grant(4, 5, 1)]
+    assert group.take(2, 9, 9, instant(0)) == [Grant(5, 9, 1)]
+
+
 def test_a_commit_without_an_ack_ends_leases_retries_and_parking():
     group = queue(RetryPolicy(max_attempts=2))
     group.take(1, 9, 9, instant(0))
