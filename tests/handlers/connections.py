@@ -15,6 +15,7 @@ from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.testing.network import AnyioStream
 from chronosdb.wire import messages as m
 from chronosdb.wire.frames import FrameDecoder, frame
+from tests.handlers.programs import names_in
 
 _BALANCER = "balancer"
 #: How long the balancer waits for a machine before it tries the next.
@@ -24,7 +25,7 @@ _BALANCER_S = 0.1
 class DelayedStream(anyio.abc.ByteStream):
     """A connection whose sent bytes arrive later, whatever becomes of the sender meanwhile."""
 
-    def __init__(self, stream, latency_s, sent_s, rewrite):
+    def __init__(self, stream, latency_s, life, rewrite):
         #: Nothing arrives before this time.
         self.deaf_until_s = 0.0
         #: Whether a NAT has forgotten the connection, and drops its bytes without a word.
@@ -33,7 +34,7 @@ class DelayedStream(anyio.abc.ByteStream):
         self.relay = None
         self._stream = stream
         self._latency_s = latency_s
-        self._sent_s = sent_s
+        self._life = life
         self._rewrite = rewrite
         self._sender, self._in_transit = trio.open_memory_channel(inf)
 
@@ -49,7 +50,8 @@ class DelayedStream(anyio.abc.ByteStream):
 
     async def send(self, item):
         await trio.lowlevel.checkpoint()
-        self._sent_s.append(trio.current_time())
+        if self._life is not None:
+            self._life.sent_s.append(trio.current_time())
         with suppress(trio.ClosedResourceError):
             self._sender.send_nowait((trio.current_time() + self._latency_s, self._rewrite(item)))
 
@@ -59,6 +61,8 @@ class DelayedStream(anyio.abc.ByteStream):
             if trio.current_time() < self.deaf_until_s:
                 await trio.sleep_until(self.deaf_until_s)
             if not self.is_forgotten:
+                for name in names_in(data) if self._life is not None else ():
+                    self._life.received_s.setdefault(name, []).append(trio.current_time())
                 return data
 
     async def send_eof(self):
@@ -83,13 +87,16 @@ def without_slots(data):
 
 
 class Connections:
-    """Opens the connections of one client, each with the same round trip."""
+    """Opens the connections of one client, each with the same round trip.
 
-    def __init__(self, world, latency_s, sent_s=None, relays=None):
+    A consumer passes its `life`, in which they record their traffic.
+    """
+
+    def __init__(self, world, latency_s, life=None):
         self._world = world
         self._latency_s = 0 if world.stage.adds_latency else latency_s
-        self._sent_s = [] if sent_s is None else sent_s
-        self._relays = [] if relays is None else relays
+        self._life = life
+        self._relays = [] if life is None else life.relays
         self._streams = []
         self._uncounted_s = 0.0
         self._is_balanced = False
@@ -130,7 +137,7 @@ class Connections:
     async def _dial(self, host, port):
         dial = self._balance if self._is_balanced else self._world.stage.dial
         plain = AnyioStream(await dial(host, port))
-        self._streams.append(DelayedStream(plain, self._latency_s, self._sent_s, self.rewrite))
+        self._streams.append(DelayedStream(plain, self._latency_s, self._life, self.rewrite))
         if self._is_balanced:
             self._streams[-1].relay = self._relays[-1]
         self._world.start_soon(self._streams[-1].carry)

@@ -65,9 +65,7 @@ class InProcess:
         self.life = Life(group, plan)
         self.joined = trio.Event()
         self._world = world
-        self.connections = Connections(
-            world, world.program.latency_s, self.life.sent_s, self.life.relays
-        )
+        self.connections = Connections(world, world.program.latency_s, self.life)
         self._process = Process()
         self._scope = trio.CancelScope()
         self._stalled_until_s = 0.0

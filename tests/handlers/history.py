@@ -45,6 +45,8 @@ class Life:
     evicted_s: list[float] = field(default_factory=list)
     #: When it sent something to a node.
     sent_s: list[float] = field(default_factory=list)
+    #: When it received each job, by name. Only consumers in the generator's process record this.
+    received_s: dict[str, list[float]] = field(default_factory=dict)
     #: The number of each machine that relayed its requests, with the beginning and the end of that.
     relays: list[list[float]] = field(default_factory=list)
 

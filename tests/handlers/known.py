@@ -27,6 +27,11 @@ KNOWN: tuple[Known, ...] = (
         ("no_overtaking",),
         ("shared", "at a killed worker's only successor"),
     ),
+    Known(  # As in cluster:147006.
+        "an event that is taken back from one buffer is put at the end of the next",
+        ("no_overtaking",),
+        ("shared", "briefly, from buffer to buffer"),
+    ),
 )
 
 

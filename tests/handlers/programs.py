@@ -60,6 +60,11 @@ def name_in(payload):
     return found and found[1].decode()
 
 
+def names_in(data):
+    """Return the names of all jobs whose tokens are in some bytes."""
+    return {name.decode(errors="replace") for name in _TOKEN.findall(data)}
+
+
 @dataclass(frozen=True)
 class Consumer:
     """A process that handles a group's events."""

@@ -808,6 +808,19 @@ def test_overtaking_is_known_only_from_the_buffer_of_a_sole_successor(workers, d
     assert bool(known_as(finding)) == is_known
 
 
+@pytest.mark.parametrize(
+    ("start_s", "every_s", "is_known"), [(3.1, 0.5, True), (3.1, 1.2, False), (9, 0.5, False)]
+)
+def test_overtaking_is_known_only_while_an_event_moves_briefly_between_buffers(
+    start_s, every_s, is_known
+):
+    job = FLOOD[0][0]
+    program, history = case([(job, start_s), *_OVERTAKING], workers=2)
+    history.lives[0].received_s[job.name] = [every_s * number for number in range(20)]
+    [finding] = [one for one in judge(program, history) if one.rule == "no_overtaking"]
+    assert bool(known_as(finding)) == is_known
+
+
 def test_a_story_must_have_the_result_of_a_commit():
     program, history = case([(A, 0)], **_story(A, "succeeded"))
     history.calls[0].has_committed = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from functools import lru_cache
-from itertools import groupby
+from itertools import groupby, pairwise
 from math import inf
 from typing import NamedTuple
 
@@ -142,7 +142,16 @@ def _circumstances(view, job, begin_s, end_s):
         yield "at a killed worker's only successor"
     if overlap(view.stalls, begin_s, end_s):
         yield "beside a frozen worker"
+    if end_s - begin_s < _OVERTAKEN_S + MOVE_S and _keeps_moving(view, job, begin_s, end_s):
+        yield "briefly, from buffer to buffer"
     yield from view.around.about(job)
+
+
+def _keeps_moving(view, job, begin_s, end_s):
+    """Tell whether a job was sent anew in every second of a period."""
+    times = (at_s for life in view.lives for at_s in life.received_s.get(job.name, ()))
+    moves = sorted(at_s for at_s in times if begin_s < at_s < end_s)
+    return all(b - a < MOVE_S for a, b in pairwise([begin_s, *moves, end_s]))
 
 
 class _KeptByFrozen:
