@@ -131,7 +131,7 @@ class Traffic:
             await api.post(f"/topics/kept/groups/g/{end}", json={"receipts": receipts} | fields)
         story = await api.get("/topics/kept/story", params={"message_id": name, "key": name})
         [outcome] = story.json()["groups"]
-        assert len(outcome["attempts"]) == len(ends)
+        assert len(outcome["attempts"]) == len(ends), (outcome, receipts)
 
     async def dashboard(self, number: int) -> None:
         async with self.api(number) as api:
