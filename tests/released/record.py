@@ -19,12 +19,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
-import plyvel
-
 from chronosdb.client import CancelPeriod, Client, Delivery, Event, Guard, Worker, connect, sync
 from chronosdb.contrib import outbox
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
+from chronosdb.wal.level_kv import plyvel
 from tests.released import data, integrations, jobs, kafka_wire, surface, typescript
 from tests.released.compare import Facts, write
 from tests.released.data import (

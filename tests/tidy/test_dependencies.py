@@ -10,6 +10,7 @@ import tomllib
 from collections.abc import Iterator
 from fnmatch import fnmatch
 from functools import cache
+from importlib import import_module
 
 import pytest
 from importlinter import cli
@@ -199,3 +200,9 @@ def loggers() -> Iterator[None]:
 def test_import_contracts_hold(capsys: pytest.CaptureFixture[str]) -> None:
     failed = cli.lint_imports(config_filename=str(ROOT / "pyproject.toml"), cache_dir=None)
     assert not failed, capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_the_recorder_of_releases_finds_its_libraries() -> None:
+    """It runs only once for each release, so no other check would notice a missing one."""
+    assert callable(import_module("tests.released.record").main)
