@@ -150,6 +150,7 @@ async def test_a_backup_waits_for_an_event_that_only_the_leader_has(autojump_clo
     async with cluster(autojump_clock, lease_ms=30_000) as nodes, nodes.library() as db:
         await db.create_topic("t", acks="leader")
         leader = (await nodes.wait_for_leaders()).leaders[0]
+        await publish(db, "first", 1)  # A node's first publish of this kind needs the voters.
         vault = Vault()
 
         async def publish_alone():
@@ -163,4 +164,4 @@ async def test_a_backup_waits_for_an_event_that_only_the_leader_has(autojump_clo
 
         await vault.create(db, before=("describe", 1, publish_alone))
     async with vault.restored() as new:
-        assert await new.count_pending("t") == 1
+        assert await new.count_pending("t") == 2

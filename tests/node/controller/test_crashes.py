@@ -19,6 +19,7 @@ from tests.support.http_api import Api, publish
 from tests.support.in_cluster import cluster, unstarted_cluster
 from tests.support.kafka import RawKafka, kafka_cluster, record
 from tests.support.raw_client import event
+from tests.support.sick_disks import sick_disks
 
 pytestmark = pytest.mark.long
 
@@ -232,6 +233,39 @@ async def test_a_brief_reset_loses_nothing_with_acks_leader(nodes, db, is_contro
     await heal_after(nodes, 0.4)
     await trio.sleep(5)
     assert await db.get("t", "during") is not None
+
+
+@either_role
+@pytest.mark.parametrize("unnoticed", [True, False])
+async def test_a_brief_reset_does_not_lose_the_first_publish_with_acks_leader(
+    nodes, db, is_controller, unnoticed
+):
+    leader, others = await leader_of_t(nodes, is_controller)
+    await db.publish("t", b"before")
+    shut_out(nodes, leader, others, unnoticed=unnoticed)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(heal_after, nodes, 0.5)
+        await db.publish("t", b"", message_id="during", acks="leader")
+    await trio.sleep(5)
+    assert await db.get("t", "during") is not None
+
+
+@pytest.mark.parametrize("has_dead_voter", [False, True])
+async def test_the_first_publish_with_acks_leader_waits_for_no_disk_of_a_follower(
+    clock, monkeypatch, has_dead_voter
+):
+    with sick_disks(monkeypatch) as disks:
+        async with cluster(clock) as nodes, nodes.library() as db:
+            _, others = await leader_of_t(nodes)
+            if has_dead_voter:
+                await others.pop().kill()
+                await trio.sleep(5)
+            await db.publish("t", b"before")
+            for other in others:
+                disks.slow(other, 1, 1)
+            with trio.fail_after(0.1):
+                await db.publish("t", b"first", acks="leader")
+            await trio.sleep(2)
 
 
 async def test_a_node_that_acks_alone_is_replaced_when_its_heartbeats_stop(nodes, db):

@@ -81,8 +81,8 @@ class Lease:
     def watch(self, on_change: Any) -> None:
         self._watchers.append(on_change)
 
-    def acks_alone(self) -> None:
-        pass
+    def may_ack_alone(self, _when_allowed: Any) -> bool:
+        return True
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
         self.refusals.append((topic_id, partition, epoch))

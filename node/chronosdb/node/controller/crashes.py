@@ -6,7 +6,7 @@ keep that node from committing, but it may deliver events until its lease ends. 
 therefore only take publishes until then, and the node itself stays fenced.
 
 Epochs do not keep it from acknowledging with `acks=leader`, and a failover would lose those events.
-For a node that has done so, a refusing port is therefore not enough.
+A node therefore announces such acks before the first, and a refusing port is then not enough.
 
 A heartbeat timeout proves only that this controller has granted no lease. The former controller may
 have heard the node until it was replaced, so its last grants are awaited in the same way.

@@ -101,6 +101,11 @@ class HeartbeatSender:
         self._granted_s: dict[str, float] = {}
         self._resigns = False
         self._abstains = False
+        #: Whether the heartbeats say that this node acknowledges with `acks=leader`.
+        self._announces_acks = False
+        #: The nodes that have answered such a heartbeat, and the callbacks that await the others.
+        self._informed: set[str] = set()
+        self._on_informed: dict[Callable[[], None], None] = {}
         self._acks_alone = False
         #: None until this node leaves; then the receivers that have not answered its farewell.
         self._untold: set[str] | None = None
@@ -146,11 +151,27 @@ class HeartbeatSender:
             while self._controller.has_old_leases():
                 await self._metadata.changed.wait()
 
-    def acks_alone(self) -> None:
-        """Tell the voters, until this node restarts, that it acknowledges with `acks=leader`."""
+    def may_ack_alone(self, when_allowed: Callable[[], None]) -> bool:
+        """Tell whether the voters know that this node acknowledges with `acks=leader`.
+
+        If not, inform them, and call `when_allowed` afterwards. That lasts until the node restarts.
+        """
         if not self._acks_alone:
+            self._on_informed[when_allowed] = None
+            if not self._announces_acks:
+                self._announces_acks = True
+                self._wake.set()
+        return self._acks_alone
+
+    def _note_informed(self, node: str) -> None:
+        """Allow early acks once every voter that could become the controller knows of them."""
+        self._informed.add(node)
+        view = self._metadata.view
+        others = (view.nodes.get(one) for one in view.voters if one not in self._informed)
+        if not any(one and one.state in {NodeState.ALIVE, NodeState.DRAINING} for one in others):
             self._acks_alone = True
-            self._wake.set()
+            while self._on_informed:
+                self._on_informed.popitem()[0]()
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:
         """Note that this node declines to lead a partition in leader epoch `epoch`.
@@ -279,13 +300,14 @@ class HeartbeatSender:
                 return
             try:
                 if body is not None and clock.now_s() - sent_s < lease_s:
-                    self._answered(node, decode(body, HeartbeatResponse), sent_s, sent_ms)
+                    response = decode(body, HeartbeatResponse)
+                    self._answered(node, heartbeat, response, sent_s, sent_ms)
             except BadMessage as error:
                 logger.debug("heartbeat failed: %s", error)
 
         if node == self._me:
             response = self._controller.record_heartbeat(node, heartbeat)
-            self._answered(node, response, sent_s, sent_ms)
+            self._answered(node, heartbeat, response, sent_s, sent_ms)
         elif (
             number := self._calls.call(node, "heartbeat", encode(heartbeat), answered)
         ) is not None:
@@ -301,8 +323,10 @@ class HeartbeatSender:
             self._told.set()
 
     def _answered(
-        self, node: str, response: HeartbeatResponse, sent_s: float, sent_ms: int
+        self, node: str, sent: Heartbeat, response: HeartbeatResponse, sent_s: float, sent_ms: int
     ) -> None:
+        if sent.acks_alone and not self._acks_alone:
+            self._note_informed(node)
         round_trip_ms = round(1000 * (trio.current_time() - sent_s))
         # The peer read its clock at the midpoint, give or take half the round trip.
         middle_ms = sent_ms + round_trip_ms // 2
@@ -337,7 +361,7 @@ class HeartbeatSender:
             refusing=self._peers.refusing(),
             exited=self._peers.exited(),
             unreached=self._peers.unreached(now_s - max(PING_TIMEOUT_S, self._options.fence_s)),
-            acks_alone=self._acks_alone,
+            acks_alone=self._announces_acks,
             granted_ms=round(1000 * (now_s - max(grants_s))) if grants_s else None,
         )
 

@@ -49,7 +49,7 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     refusing: _Names = []
     exited: _Names = []
     unreached: _Names = []
-    #: The sender has acknowledged a publish with `acks=leader` since its start.
+    #: The sender has stored a publish with `acks=leader` since its start.
     acks_alone: bool = False
     #: How long ago a controller other than the receiver last granted the sender a lease.
     granted_ms: _Count | None = None

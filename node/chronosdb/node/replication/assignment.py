@@ -56,8 +56,8 @@ class LeaseView(Protocol):
         """Wait until the leases of fenced nodes have ended, which is at `end_s` at the latest."""
         ...
 
-    def acks_alone(self) -> None:
-        """Report that this node acknowledges publishes that a failover could lose."""
+    def may_ack_alone(self, when_allowed: Callable[[], None]) -> bool:
+        """Ask to acknowledge publishes that a failover could lose. If not yet, get a call later."""
         ...
 
     def refused(self, topic_id: int, partition: int, epoch: int) -> None:

@@ -399,8 +399,8 @@ class Leadership(Replication, LeaderEpoch):
         self.count()
 
     @override
-    def acks_alone(self) -> None:
-        self._context.lease.acks_alone()
+    def may_ack_alone(self) -> bool:
+        return self._context.lease.may_ack_alone(self._move)
 
     @override
     def trimmed(self) -> None:

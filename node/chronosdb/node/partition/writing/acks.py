@@ -34,8 +34,8 @@ class Replication(Protocol):
         """Report that the leader's log is durable up to its `synced_lsn`."""
         ...
 
-    def acks_alone(self) -> None:
-        """Report that a publish is being acknowledged before a quorum has it."""
+    def may_ack_alone(self) -> bool:
+        """Ask to acknowledge a publish before a quorum has it. If not yet, `replicated` follows."""
         ...
 
     def trimmed(self) -> None:

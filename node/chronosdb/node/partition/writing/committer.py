@@ -720,8 +720,7 @@ class Committer:
     def _stored(self) -> None:
         """Continue with a write group that has become durable on this node.
 
-        Proposals with `acks=leader` are answered now. The others wait for a quorum, unless the node
-        is standalone.
+        Proposals wait for a quorum, unless they have `acks=leader` or the node is standalone.
         """
         cycle = self._cycle
         if cycle.phase is CLOSED:  # The node is failing, and the journal's commit outlived `run`.
@@ -734,21 +733,23 @@ class Committer:
             self._writer.disk.stored()
         if self._replication is not None:
             self._replication.synced()
-            if Acks.LEADER in map(_acks_of, cycle.proposals):
-                self._replication.acks_alone()
-                self.early_ack_lsn = self._log.end_lsn
-                in_group = cycle.take()
-                cycle.proposals += [
-                    proposal for proposal in in_group if proposal.acks != Acks.LEADER
-                ]
-                self._answers.commit(
-                    [proposal for proposal in in_group if proposal.acks == Acks.LEADER]
-                )
+            cycle.has_early = Acks.LEADER in map(_acks_of, cycle.proposals)
+            if cycle.has_early:
+                self._answer_early(self._replication)
         cycle.enter(REPLICATING)
         if self._replication is None:
             self._conclude(is_committed=True)
         else:
             self._respond()
+
+    def _answer_early(self, replication: Replication) -> None:
+        """Answer the stored proposals with `acks=leader`, if this node may."""
+        if replication.may_ack_alone():
+            self._cycle.has_early = False
+            self.early_ack_lsn = self._log.end_lsn
+            in_group = self._cycle.take()
+            self._cycle.proposals += [one for one in in_group if one.acks != Acks.LEADER]
+            self._answers.commit([one for one in in_group if one.acks == Acks.LEADER])
 
     def _respond(self) -> None:
         """Conclude the write group once a quorum has it, or leadership is lost.
@@ -761,6 +762,8 @@ class Committer:
             is_committed = replication.high_watermark >= self._log.end_lsn
             if is_committed or self._refusal is not None:
                 self._conclude(is_committed=is_committed)
+            elif self._cycle.has_early:
+                self._answer_early(replication)
         if self._deferred:
             lsn = replication.fully_replicated_lsn
             while self._deferred and self._deferred[0][0] <= lsn:

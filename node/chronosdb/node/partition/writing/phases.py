@@ -58,6 +58,8 @@ class Cycle:
         self.phase = CLOSED
         #: The group's unanswered proposals. Invariant: there are none while the phase is IDLE.
         self.proposals: list[Proposal] = []
+        #: While REPLICATING: whether some of those have `acks=leader`.
+        self.has_early = False
         #: What was read to decide the group, and how often it has waited for a read.
         self.reads = KeptReads()
         self.waits = 0
