@@ -131,9 +131,9 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     number = int(rows["log"][0])
     group = int(rows["group"][0])
     fired_ms = fire_times(case.logs.get(number), first["position"])
-    excused = overtaken & disturbed(
-        disturbances(case, number, group), fired_ms - case.tables.slack_ms(), first["t"]
-    )
+    losses = disturbances(case, number, group)
+    losses += [(one.t_ns, one.wall_ms) for one in case.tables.seen("broken")]
+    excused = overtaken & disturbed(losses, fired_ms - case.tables.slack_ms(), first["t"])
     if number in case.logs:
         expires_ms = case.logs[number].expiries(first["position"])
         excused |= overtaken & (expires_ms <= first["sent_ms"] + case.tables.slack_ms())
