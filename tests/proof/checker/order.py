@@ -132,7 +132,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     group = int(rows["group"][0])
     fired_ms = fire_times(case.logs.get(number), first["position"])
     losses = disturbances(case, number, group)
-    losses += [(one.t_ns, one.wall_ms) for one in case.tables.seen("broken")]
+    if has_mode(case, number, group, "shared"):  # Its other members go on meanwhile.
+        losses += [(one.t_ns, one.wall_ms) for one in case.tables.seen("broken")]
     excused = overtaken & disturbed(losses, fired_ms - case.tables.slack_ms(), first["t"])
     if number in case.logs:
         expires_ms = case.logs[number].expiries(first["position"])
