@@ -209,13 +209,13 @@ def _end_as(task, label: str, way: str) -> None:
     if way == "hang":
         time.sleep(30)
     if way == "retry":
-        raise task.retry(exc=ConnectionError("card 4111"), countdown=0)
+        raise task.retry(exc=ConnectionError("secret card"), countdown=0)
     if way == "autoretry":
-        raise TimeoutError("card 4111")
+        raise TimeoutError("secret card")
     if way == "requeue":
         raise Reject("later", requeue=True)
     if way in {"raise", "raise in the stop"}:
-        raise KeyError("card 4111")
+        raise KeyError("secret card")
 
 
 shared_task(name="end early", bind=True, autoretry_for=[TimeoutError], default_retry_delay=0)(

@@ -59,7 +59,7 @@ def test_a_task_that_raises_has_failed_with_only_a_type_and_a_place(site, db, na
     assert outcome.state == "acked"
     assert failure.error_type == "KeyError"
     assert failure.error_place.endswith(" in _end_as")
-    assert "4111" not in repr(outcome)
+    assert "secret card" not in repr(outcome)
 
 
 @each_ack
@@ -126,8 +126,8 @@ def test_an_option_adds_the_message_and_the_traceback(server, db, tmp_path, name
     site = new_site(server, tmp_path, "tracebacks", broker_transport_options=options)
     with site.app, site.worker("prefork", "-c", "1"):
         [failure] = ended(db, site, site.send("end early", name, "raise").id, "failed").failures
-    assert failure.reason == "KeyError: 'card 4111'"
-    assert 'raise KeyError("card 4111")' in failure.traceback
+    assert failure.reason == "KeyError: 'secret card'"
+    assert 'raise KeyError("secret card")' in failure.traceback
 
 
 @each_ack
