@@ -104,6 +104,23 @@ async def test_a_return_to_a_node_that_the_controller_cannot_reach_is_not_repeat
     await until(lambda: nodes[controller].view.topics["t"].leaders == (first,), 30)
 
 
+async def test_a_failed_return_does_not_keep_a_leader_that_cannot_commit(nodes, db):
+    [first] = (await nodes.topic(partitions=1)).leaders
+    await nodes[first].kill()
+    [leader] = (await nodes.wait_for_leaders()).leaders
+    [controller] = set(others_than(nodes, first)) - {leader}
+    await nodes[leader].mode.metadata.transfer(controller)
+    await nodes[first].start()
+    active = nodes[controller].mode.controller
+    # The return is due just before the broken path is reported, and fails because of it.
+    settled_s = active._options.settled_ms / 1000
+    await until(lambda: active.settled_s(first) > settled_s - 3.5, 30)
+    nodes.hosts.lose_large_packets(leader, others_than(nodes, leader), PACKET_BYTES)
+    with trio.fail_after(4.75):
+        await db.publish("t", LARGE)
+    nodes.hosts.heal()
+
+
 async def test_a_forwarded_publish_does_not_time_out_while_its_bytes_flow(nodes):
     topic = await nodes.topic(partitions=1)
     entry = nodes[topic.replicas[0][1]]

@@ -258,24 +258,28 @@ class LeadershipTransfers:
         self._reaches = reaches
         #: Handles requests addressed to this node.
         self.here: Callable[[TransferRequest], Awaitable[bool]] | None = None
-        #: The time of the last failed transfer, by partition and target.
-        self._failed_s: dict[Key, dict[str, float]] = {}
+        #: The time of the last failed transfer, by partition, whether it was forced, and target.
+        #: An orderly transfer can fail for the very fault that calls for a forced one.
+        self._failed_s: dict[tuple[Key, bool], dict[str, float]] = {}
 
-    def is_backing_off(self, leadership: PartitionLeadership) -> bool:
+    def is_backing_off(
+        self, leadership: PartitionLeadership, eligibility: LeaderEligibility
+    ) -> bool:
         """Return whether a leadership transfer must wait, because it has failed or would fail.
 
         A node that the controller cannot reach would not get the election's request.
         """
         if leadership.wanted != self._me and not self._reaches(leadership.wanted):
             return True
-        failed_s = self._failed_s.get(leadership.key, {})
+        failed_s = self._failed_s.get((leadership.key, must_step_down(leadership, eligibility)), {})
         again_s = failed_s.get(leadership.wanted, -inf) + _PAUSE_S
         next_s = max(failed_s.values(), default=-inf) + _NEXT_S
         return trio.current_time() < max(again_s, next_s)
 
-    def note_failure(self, leadership: PartitionLeadership) -> None:
-        """Note that a transfer has failed, which delays the next attempt."""
-        self._failed_s.setdefault(leadership.key, {})[leadership.wanted] = trio.current_time()
+    def note_failure(self, leadership: PartitionLeadership, eligibility: LeaderEligibility) -> None:
+        """Note that a transfer has failed, which delays the next attempt of its kind."""
+        kind = leadership.key, must_step_down(leadership, eligibility)
+        self._failed_s.setdefault(kind, {})[leadership.wanted] = trio.current_time()
 
     async def prepare(
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
@@ -289,14 +293,17 @@ class LeadershipTransfers:
         self._failed_s = {k: s for k, s in self._failed_s.items() if max(s.values()) > since_s}
         async with trio.open_nursery() as nursery:
             for leadership in leaderships:
-                if not self.is_backing_off(leadership):
-                    force = must_step_down(leadership, eligibility)
-                    nursery.start_soon(self._send_request, leadership, force, ready)
+                if not self.is_backing_off(leadership, eligibility):
+                    nursery.start_soon(self._send_request, leadership, eligibility, ready)
         return ready
 
     async def _send_request(
-        self, leadership: PartitionLeadership, force: bool, ready: list[PartitionLeadership]
+        self,
+        leadership: PartitionLeadership,
+        eligibility: LeaderEligibility,
+        ready: list[PartitionLeadership],
     ) -> None:
+        force = must_step_down(leadership, eligibility)
         caught_up = False
         with trio.move_on_after(_TRANSFER_TIMEOUT_S):
             try:
@@ -311,7 +318,7 @@ class LeadershipTransfers:
         if caught_up:
             ready.append(leadership)
         else:
-            self.note_failure(leadership)
+            self.note_failure(leadership, eligibility)
 
     async def _request(self, leadership: PartitionLeadership, force: bool) -> bool:
         request = TransferRequest(*leadership.key, leadership.epoch, leadership.wanted, force)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, Protocol
 
 import trio
@@ -137,7 +138,7 @@ class Reassigner:
             if topic is None or topic.id != one.topic_id:
                 continue
             if topic.leaders[one.partition] == one.leader and one.leader in eligibility.preferred:
-                self._transfers.note_failure(one)
+                self._transfers.note_failure(one, eligibility)
 
     def _round_size(
         self,
@@ -182,7 +183,8 @@ class Reassigner:
         urgent: dict[Key, PartitionLeadership] = {}
         # Transfers that failed recently sort last, so that they do not starve the others.
         leader_moves = reassignment_plan.leaders_to_move(view, eligibility)
-        for leadership in sorted([*transfers, *leader_moves], key=self._transfers.is_backing_off):
+        is_backing_off = partial(self._transfers.is_backing_off, eligibility=eligibility)
+        for leadership in sorted([*transfers, *leader_moves], key=is_backing_off):
             urgent.setdefault(leadership.key, leadership)
         # A slow leader steps down before the election, which must therefore succeed without it.
         well = eligibility.electable - eligibility.slow
@@ -197,7 +199,7 @@ class Reassigner:
     ) -> list[PartitionLeadership]:
         """Select a few transfers back to preferred leaders."""
         returns = reassignment_plan.leaders_to_return(view, eligibility, settled)
-        returns.sort(key=self._transfers.is_backing_off)
+        returns.sort(key=partial(self._transfers.is_backing_off, eligibility=eligibility))
         pace = max(1, round(self._options.returns_per_s * _ROUND_S))
         return returns[:pace]
 
