@@ -15,6 +15,7 @@ from tests.tidy.repository import ROOT, SOURCE_FOLDERS
 
 #: The commits of the releases whose tests run, the newest first.
 RELEASES: Final = (
+    "b3045f4c",
     "acac091b",
     "994c856d",
     "ca23d066",

@@ -40,6 +40,7 @@ from tests.tidy.repository import ROOT
 
 #: The commits of the released versions, newest first.
 RELEASED: Final = (
+    "b3045f4c",
     "acac091b",
     "994c856d",
     "ca23d066",
