@@ -1,7 +1,5 @@
 """Events published ahead of their due times, and a consumer that waits for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Client workloads that cancel events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -3,8 +3,6 @@
 Cases run round-robin, so that a slow period of the machine affects all of them equally.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

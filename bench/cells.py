@@ -1,7 +1,5 @@
 """Formatting of result table cells."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

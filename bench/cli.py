@@ -1,7 +1,5 @@
 """The command line: `python -m bench PIECE [OPTIONS]`."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The performance page's table of CPU time per event, filled in from the recorded results."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from bench import cells

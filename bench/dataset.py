@@ -6,8 +6,6 @@ wall clock just before or after a window, and never waits for hours or fills the
 Between runs the dataset's clock stands still; it never goes back.
 """
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

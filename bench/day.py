@@ -3,8 +3,6 @@
 Events have random ids and are due in 1 to 3 s, so nearly every write group holds one event.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence

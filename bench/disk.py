@@ -1,7 +1,5 @@
 """A probe of current disk latency, which limits most figures and varies over time."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """A proxy on loopback that makes a server seem far away. It runs in a process of its own."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """Generation of the pages in docs/measured/, and of the figures that the manual quotes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

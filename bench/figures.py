@@ -1,7 +1,5 @@
 """The tables of figures in the README and the manual, filled in from the recorded results."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Publishing of large loads in slices, each within the time limit of one client task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Measure the tables of docs/measured/bench.md, which the README and the guides quote."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from bench.case import Piece

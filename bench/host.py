@@ -1,7 +1,5 @@
 """Free ports and the memory of processes, for benchmarks and tests."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import deque

@@ -1,7 +1,5 @@
 """Single events through librdkafka."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from contextlib import ExitStack
 

@@ -1,7 +1,5 @@
 """Find event keys that route to a chosen partition."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from chronosdb.wire.routing import partition_for

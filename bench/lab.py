@@ -4,8 +4,6 @@ Each node and client has its own process. The coordinating process usually only 
 so it does not affect the results.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """The performance page's comparison with job libraries, from the recorded pieces `jobs` and `mixed`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The events that every piece publishes: 256 random bytes each, a random id, a due time."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

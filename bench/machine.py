@@ -1,7 +1,5 @@
 """Identification of the machine and commit being measured."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """Measure pieces and write their tables to the terminal, a file and the document."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 The kernel can reclaim the pages of mapped files at any time, so only the former must fit.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

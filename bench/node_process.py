@@ -1,7 +1,5 @@
 """A real `chronos-node`, in a process of its own."""
 
-from __future__ import annotations
-
 import os
 import selectors
 import subprocess

@@ -1,7 +1,5 @@
 """Move the files of a node out of or into the operating system's page cache."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Plots of lateness distributions and of throughput by batch size."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import statistics

@@ -1,7 +1,5 @@
 """Publish encoded batches, bypassing the client library's work per event."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import anyio

@@ -1,7 +1,5 @@
 """Client workloads that publish events."""
 
-from __future__ import annotations
-
 import random
 import time
 from array import array

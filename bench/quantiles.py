@@ -1,7 +1,5 @@
 """Latency percentiles for tables and plots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

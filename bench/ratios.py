@@ -1,7 +1,5 @@
 """The performance page's ratios to other systems, computed from the recorded results."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from bench import cells

@@ -1,7 +1,5 @@
 """Clients that are only a socket, so that one process can play a fleet of thousands."""
 
-from __future__ import annotations
-
 import resource
 import socket
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Client workloads that read events. Acks run in the background, bounded by the credits."""
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections.abc import AsyncIterator

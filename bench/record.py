@@ -1,7 +1,5 @@
 """JSON storage of every benchmark run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

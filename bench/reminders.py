@@ -5,8 +5,6 @@ tenth is cancelled or moved. They are stored through many checkpoints, so that t
 those that single publishes leave. Everything follows from an event's number.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Terminal output of benchmark results."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import rich.table

@@ -4,8 +4,6 @@ The clock runs at its normal speed. The shift lets a benchmark skip the hours un
 are due.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 import time

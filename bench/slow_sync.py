@@ -1,7 +1,5 @@
 """Gives servers the fsync of a network volume, on a fast disk."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

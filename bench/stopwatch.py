@@ -1,7 +1,5 @@
 """Measurement of elapsed time and of CPU time, which is less sensitive to machine load."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

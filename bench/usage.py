@@ -1,7 +1,5 @@
 """The resources that a node uses for a number of events."""
 
-from __future__ import annotations
-
 from bench.load import EVENT_BYTES
 from bench.node_process import NodeProcess
 

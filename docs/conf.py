@@ -1,7 +1,5 @@
 """Sphinx's settings for `make docs`. The source is the repository, so links work in both."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shutil

@@ -5,8 +5,6 @@
 Each round uses one seed. Reproduce a failure with `pytest --hypothesis-seed=SEED TEST`.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

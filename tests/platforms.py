@@ -6,8 +6,6 @@ All code must pass mypy for macOS. For Windows, only the client and `chronosdb.t
 latter runs a part of the node, so it is also run without each name that mypy misses in the node.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

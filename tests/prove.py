@@ -6,8 +6,6 @@ docs/reliability.md describes the campaigns. The seed and the minutes determine 
 which is the same on every host and takes about that long on two cores.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

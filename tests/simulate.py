@@ -7,8 +7,6 @@
 The exit code is 0 if there are no violations. See tests/simulation/README.md.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The clients of the piece `entrances`. Each caller has one call in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

@@ -1,7 +1,5 @@
 """The endpoint of a webhook."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

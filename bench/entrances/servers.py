@@ -1,7 +1,5 @@
 """The servers that the piece `entrances` calls: ChronosDB, or Starlette and PostgreSQL."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """What a team would write instead: three routes of Starlette in front of a PostgreSQL table."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

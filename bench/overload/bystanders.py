@@ -1,7 +1,5 @@
 """What must go on working beside an overload: probes, running jobs, the status and the leaders."""
 
-from __future__ import annotations
-
 import http.client
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Calls that begin at a given rate, whether or not earlier ones have ended."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -3,8 +3,6 @@
 Only Kafka's repeats a call that has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

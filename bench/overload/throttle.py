@@ -1,7 +1,5 @@
 """Gives processes a part of a core, as a container's CPU limit does."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

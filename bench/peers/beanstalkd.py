@@ -1,7 +1,5 @@
 """beanstalkd with -f0: a work queue with delayed jobs; an fsync for every put and every delete."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -4,8 +4,6 @@ As a program, it enqueues COUNT tasks with a COUNTDOWN, and prints the median se
 argument, each task has an id that the application has chosen.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """Client workloads for the compared systems. They may block, as each has its own process."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import select

@@ -1,7 +1,5 @@
 """A common interface to ChronosDB and the systems that it is compared with."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager

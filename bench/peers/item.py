@@ -1,7 +1,5 @@
 """Events for the compared systems, with the number and due time embedded in the payload."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A bare socket client of ChronosDB, which publishes single events as the peers' clients do."""
 
-from __future__ import annotations
-
 from bench.errors import BenchError
 from bench.peers.item import Item
 from bench.peers.peer import Lane, SocketLane

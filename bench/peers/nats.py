@@ -1,7 +1,5 @@
 """NATS JetStream: a stream on disk that takes messages with schedules, and a push consumer."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

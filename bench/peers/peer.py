@@ -1,7 +1,5 @@
 """The adapter interface for peers: the systems that ChronosDB is compared with."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from abc import ABC, abstractmethod

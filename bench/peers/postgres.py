@@ -1,7 +1,5 @@
 """PostgreSQL as a delay queue: a table indexed by due time and polled with SKIP LOCKED."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import pwd

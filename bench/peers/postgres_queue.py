@@ -1,7 +1,5 @@
 """PostgreSQL as an application uses it for a day's work: through psycopg, with standbys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager

@@ -4,8 +4,6 @@ The delay queue is the usual design: a Lua script moves due events from a sorted
 with a consumer group.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import socket
 import sys

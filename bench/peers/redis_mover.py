@@ -3,8 +3,6 @@
 Redis users write this part themselves. Usage: `python -m bench.peers.redis_mover PORT`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import time

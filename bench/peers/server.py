@@ -1,7 +1,5 @@
 """Process management for the server of a compared system."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

@@ -4,8 +4,6 @@ Systems that are not installed are skipped, with installation instructions. A sy
 per event gets a tenth of the events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Pipelined requests over a plain blocking socket."""
 
-from __future__ import annotations
-
 import select
 import socket
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The comparison workloads. Each table compares all systems on one workload."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ The node keeps a worker's buffer small, which must not slow down quick handlers.
 release, run this piece with the Python of an environment in which that release is installed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

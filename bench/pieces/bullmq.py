@@ -1,7 +1,5 @@
 """Compare the TypeScript worker with BullMQ on a Redis that syncs before every reply."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Callable, Iterator

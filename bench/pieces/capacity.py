@@ -5,8 +5,6 @@ then keep the bound for `--seconds`, which include checkpoints and trims; the ra
 `--count` is the number of partitions. All cases together take an hour: choose some with `--case`.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

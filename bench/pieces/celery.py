@@ -1,7 +1,5 @@
 """Compare Celery on ChronosDB with Celery on a Redis that syncs before every reply."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import subprocess

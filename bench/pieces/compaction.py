@@ -1,7 +1,5 @@
 """Measure the size of a compacted topic whose keys are updated many times."""
 
-from __future__ import annotations
-
 import random
 import time
 from contextlib import suppress

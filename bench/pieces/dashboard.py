@@ -1,7 +1,5 @@
 """Measure the dashboard's first screen, and its effect on lateness, by the number pending."""
 
-from __future__ import annotations
-
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Measure how fast one consumer drains a backlog, scattered over the log or in log order."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Measure the CPU time of single events at each entrance, beside Starlette and PostgreSQL."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Measure the time from a kill -9 of a partition's leader to the next acked publish."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Measure a deploy of a large fleet: it joins three nodes, and then leaves all at once."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

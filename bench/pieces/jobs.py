@@ -4,8 +4,6 @@ Each of the others runs with its defaults, and again with its settings for low l
 is not installed is skipped.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import signal

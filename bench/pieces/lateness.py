@@ -1,7 +1,5 @@
 """Measure lateness on a warm node, and after a cold restart with many others pending."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from bench.ahead import DELIVERY_TIMEOUT_MS, publish_ahead

@@ -1,7 +1,5 @@
 """Take the documented limits on numbers of things to their values, and restart the node there."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial

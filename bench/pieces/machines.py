@@ -4,8 +4,6 @@ One computer cannot give each worker a core, so this measures the busiest proces
 The idle cost is measured after the lowest rate.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A job is *passed over* from the first start of a later job until its own start. 
 jobs that a worker has fetched before it begins a long one.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import signal

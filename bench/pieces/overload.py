@@ -1,7 +1,5 @@
 """Offer a node up to five times the single publishes that it can serve."""
 
-from __future__ import annotations
-
 import gc
 import resource
 import time

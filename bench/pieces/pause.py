@@ -1,7 +1,5 @@
 """Measure how long writes pause when a leader of three nodes crashes, is stopped, or freezes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

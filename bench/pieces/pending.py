@@ -1,7 +1,5 @@
 """Measure the cost of pending events by their number: list, insert, cancel, memory and restart."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from functools import partial

@@ -3,8 +3,6 @@
 PostgreSQL does the same work through psycopg, if both are installed.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from bench import day

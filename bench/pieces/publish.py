@@ -1,7 +1,5 @@
 """Measure one client's publish throughput by batch size and concurrency."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

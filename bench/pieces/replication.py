@@ -1,7 +1,5 @@
 """Measure the cost of replication: a standalone node, and a cluster with 1 and 3 replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

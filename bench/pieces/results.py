@@ -1,7 +1,5 @@
 """Measure the time from sending a typed task to its result, and the results per second."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ The topic has a backlog and as many pending events. Short jobs are published ste
 is always running. The backlog is read twice: at once, and when the split's copies are gone.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Nodes, clients and commands have their default settings and timeouts, except while the store is filled.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sysconfig

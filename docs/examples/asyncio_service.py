@@ -1,7 +1,5 @@
 """Delayed payment capture with three asyncio workers. Declined payments become dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

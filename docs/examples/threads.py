@@ -1,7 +1,5 @@
 """Webhooks, scheduled with the blocking client and sent from a worker's eight threads."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Reminders on trio, which can be rescheduled or cancelled until they are sent."""
 
-from __future__ import annotations
-
 import sys
 
 import trio

@@ -1,7 +1,5 @@
 """Running benchmark cases, and recording and formatting their results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`python -m bench`: its options, and one real measurement."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generation of benchmark events, and percentiles."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from bench.filling import slices

@@ -1,7 +1,5 @@
 """The protocol adapters of the compared systems, and their selection."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

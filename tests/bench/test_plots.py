@@ -1,7 +1,5 @@
 """Plot data and, if matplotlib is installed, rendering."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

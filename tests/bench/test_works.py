@@ -1,7 +1,5 @@
 """The comparison workloads, run against a fake system."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from concurrent.futures import Future

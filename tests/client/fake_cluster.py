@@ -1,7 +1,5 @@
 """An in-memory cluster with instant replication and test-controlled leaders and failures."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 

@@ -4,8 +4,6 @@ It provides the guarantees that the client relies on: one response per request, 
 ordered positions, leases that end with their connection, and credit limits.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections import defaultdict, deque

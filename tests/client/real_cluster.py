@@ -1,7 +1,5 @@
 """A client on an in-process cluster of real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

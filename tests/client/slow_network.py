@@ -1,7 +1,5 @@
 """A bandwidth-limited transport."""
 
-from __future__ import annotations
-
 import anyio
 from anyio.abc import ByteStream
 

@@ -1,7 +1,5 @@
 """Ordering and backpressure of the asyncio stream."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from asyncio.trsock import TransportSocket

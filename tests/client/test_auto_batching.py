@@ -1,7 +1,5 @@
 """Concurrent publishes share a frame but get individual results."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import anyio

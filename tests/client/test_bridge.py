@@ -1,7 +1,5 @@
 """The bridge between threads and the event loop."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Batching, backpressure and per-event results of the buffered publisher."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Consuming from several nodes: deliveries, ack routing and credit sharing."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import anyio

@@ -1,7 +1,5 @@
 """A replay resumes at a new leader without gaps or duplicates."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

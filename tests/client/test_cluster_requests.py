@@ -1,7 +1,5 @@
 """Request routing during node failures and leader changes."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

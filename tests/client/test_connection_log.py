@@ -1,7 +1,5 @@
 """The client's log of lost and regained connections."""
 
-from __future__ import annotations
-
 import anyio
 import pytest
 

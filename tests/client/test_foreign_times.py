@@ -1,7 +1,5 @@
 """Other libraries' subclasses of `datetime` and `timedelta` mean what the plain values do."""
 
-from __future__ import annotations
-
 import datetime as dt
 from importlib import import_module
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """`idempotency_key`, which lets a caller repeat a replacing publish."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The leader cache and the list of known addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Renewal and expiry of delivery leases, which last 30 s in these tests."""
 
-from __future__ import annotations
-
 import anyio
 
 from chronosdb.client import Event, LeaseLost

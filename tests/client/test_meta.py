@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from signal import Signals
 from typing import Any
 

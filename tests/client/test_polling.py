@@ -1,7 +1,5 @@
 """`poll` and `set_credits`, which serve event loops of other kinds, against a real node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

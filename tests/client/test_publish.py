@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import datetime as dt
 from array import array
 from typing import Any

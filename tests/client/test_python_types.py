@@ -1,7 +1,5 @@
 """Mistakes with the library's argument types, and the type checking of a user's program."""
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 import shutil

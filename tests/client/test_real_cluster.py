@@ -1,7 +1,5 @@
 """The client against three real nodes, with crashes and network partitions."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Client-side replay: resuming, flow control and protocol violations."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """`Client.schedules` against a real node."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Concurrent `publish_many` calls share requests, and each gets its own outcome from a real node."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """`tail`, which reads the events that fire from now on, against real nodes."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """The client over real TCP sockets."""
 
-from __future__ import annotations
-
 import socket
 
 import anyio

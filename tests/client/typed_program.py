@@ -1,7 +1,5 @@
 """A user's program that passes Python's own types. Tests run it, and check it with strict mypy."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import sys

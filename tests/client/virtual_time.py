@@ -1,7 +1,5 @@
 """Runs a test on trio and on asyncio, both with a clock that jumps over every wait."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Awaitable, Callable, Mapping

@@ -6,8 +6,6 @@ The suite `programs` runs a release's tests of public behavior on today's code. 
 keeps the release's client, commands and integrations, and gives them today's node.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Loads `differences.toml`: the released tests that may fail on this checkout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

@@ -5,8 +5,6 @@
 The versions are installed into a temporary folder that precedes the environment's.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 It is copied into a release's tree, so it imports nothing from this one.
 """
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import pytest

@@ -1,7 +1,5 @@
 """Which of a release's tests run against this checkout, and the trees in which they do."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A Celery application for tests. Its tasks append what they do to the file "runs"."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

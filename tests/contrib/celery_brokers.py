@@ -1,7 +1,5 @@
 """The brokers that the Celery scenarios run on, as real processes on loopback."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

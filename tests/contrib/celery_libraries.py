@@ -3,8 +3,6 @@
 Each task notes the labels that it was sent with. Only the tests' child processes import this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import sys

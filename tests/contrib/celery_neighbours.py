@@ -3,8 +3,6 @@
 Each monitor appends what it sees to the file "monitors". Only the tests' child processes import this.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,8 +4,6 @@ The worker "old" is running two tasks and has prefetched two when the fault stri
 wait in the broker. The worker "new" starts afterwards, while "old" is still busy.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Celery workers as processes, and the cleanup of the transport's shared clients."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A node and a PostgreSQL server, each shared by the tests of a module."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

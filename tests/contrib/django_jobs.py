@@ -1,7 +1,5 @@
 """The tasks of the Django tests."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A Django project in a directory, for this process and for real `manage.py` processes."""
 
-from __future__ import annotations
-
 import json
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for the outbox's tests: connections, and the states that a table can be in."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from contextlib import closing, contextmanager

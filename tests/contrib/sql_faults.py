@@ -1,7 +1,5 @@
 """What can stand between a program and PostgreSQL: a pooler, and an address that fails or moves."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

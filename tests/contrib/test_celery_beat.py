@@ -1,7 +1,5 @@
 """The beat scheduler that several processes run at once."""
 
-from __future__ import annotations
-
 import datetime as dt
 from contextlib import ExitStack
 from functools import partial

@@ -4,8 +4,6 @@ CHRONOSDB_TEST_RABBITMQ=1 pytest -s tests/contrib/test_celery_faults.py -k rabbi
 CHRONOSDB_TEST_FAULTS=20 pytest -s tests/contrib/test_celery_faults.py -k under_load
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

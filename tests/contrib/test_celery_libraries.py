@@ -3,8 +3,6 @@
 Two workers begin on a backlog. Then the queue is paused, and then the broker is restarted.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The Celery transport's URLs, names, priorities and due times. No node runs."""
 
-from __future__ import annotations
-
 import re
 from importlib.metadata import version
 from urllib.parse import urlparse

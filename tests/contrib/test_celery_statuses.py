@@ -1,7 +1,5 @@
 """The judge of Celery's statuses (I45): each must agree with the task's own record of what it did."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """The Celery transport through kombu's own API, against a real node."""
 
-from __future__ import annotations
-
 import datetime as dt
 import time
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """Celery producers and workers of the last releases and of this version, on one queue."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Real Celery workers whose only setting for ChronosDB is the broker URL."""
 
-from __future__ import annotations
-
 import datetime as dt
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """The Django back end, with a real node and real `manage.py chronos_worker` processes."""
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import json

@@ -3,8 +3,6 @@
 One worker of ours has as many threads as the twin has processes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The commands of docs/moving.md, against real brokers and a real database."""
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 import re

@@ -1,7 +1,5 @@
 """Tracing against a real node, judged by the spans that the OpenTelemetry SDK exports."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from opentelemetry import baggage, context, propagate

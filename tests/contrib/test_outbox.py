@@ -1,7 +1,5 @@
 """The SQL outbox on real databases and a real node."""
 
-from __future__ import annotations
-
 import json
 import random
 import sqlite3

@@ -1,7 +1,5 @@
 """`chronos outbox run` and `chronos_worker` meet the same faults, with their default deadlines."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """The relay reads no part of its table twice, and still misses no row and keeps their order."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """The examples of docs/django.md, outbox.md and tracing.md, and Django's of testing.md, run as printed."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The Sentry recipe of docs/tracing.md, with the real SDK in real workers."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -6,8 +6,6 @@ Scripts are numbered from the seed, and the number determines a script's actions
 Reproduce a violation in script 17 with `--seed 17 --states 1`.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

@@ -1,7 +1,5 @@
 """Run crash scripts in order until enough states have been checked."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterator

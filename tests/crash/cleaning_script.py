@@ -4,8 +4,6 @@ The partition's own events must survive any power cut, also when the journal is 
 segment that was packed, and the hidden ones must stay hidden.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Final, final

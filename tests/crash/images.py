@@ -4,8 +4,6 @@ A `MemoryDisk` tracks unsynced writes, size changes and directory changes. Any s
 survive, the last write may be torn at any byte, and a file may grow without its data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random

@@ -3,8 +3,6 @@
 Each log has the model of `log_script`. A crash must never look like a damaged journal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

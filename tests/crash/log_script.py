@@ -4,8 +4,6 @@ The model holds the appended records, the synced LSN and the allowed start LSNs.
 or reset there are two models, and a crash may leave either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A simple reference model of a partition's state, built from its log records."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

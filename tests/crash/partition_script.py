@@ -4,8 +4,6 @@ The real committer writes and checkpoints in virtual time. Every committed recor
 publish must survive any power cut, whichever recent state of the view store survives with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from random import Random

@@ -1,7 +1,5 @@
 """A short crash-state campaign, and proof that it detects planted bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

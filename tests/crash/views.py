@@ -1,7 +1,5 @@
 """A view store that keeps a snapshot after each change, to simulate lost writes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import final
 

@@ -1,7 +1,5 @@
 """Check the possible crash states of a disk after each change to it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 For a campaign: `CHRONOSDB_TEST_DEPLOYS=2000 pytest tests/deploys`.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 from random import Random

@@ -6,8 +6,6 @@ The exit code is 1 if there are findings. Each failing input is saved with its t
 the corpus once the bug is fixed.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

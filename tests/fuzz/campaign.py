@@ -1,7 +1,5 @@
 """Fuzz each target in its own process, so that a crash or hang in C code becomes a finding."""
 
-from __future__ import annotations
-
 import mmap
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Read and write the saved corpus and the failing inputs."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable

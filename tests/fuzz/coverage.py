@@ -1,7 +1,5 @@
 """Measure coverage as arcs: pairs of consecutively executed lines."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from types import CodeType, FrameType

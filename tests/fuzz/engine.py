@@ -3,8 +3,6 @@
 The loop is deterministic for a seed. It detects undocumented errors and excessive time or memory.
 """
 
-from __future__ import annotations
-
 import signal
 import tracemalloc
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Random byte-level mutations of fuzzing inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final

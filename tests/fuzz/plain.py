@@ -1,7 +1,5 @@
 """Structure-aware mutation: change one value inside msgpack or JSON data."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any, Final

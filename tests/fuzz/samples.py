@@ -3,8 +3,6 @@
 A message needs a sample here only to be more realistic than the one derived from its fields.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """Builds a small valid message of any class, from the types of its fields."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec import inspect as types

@@ -1,7 +1,5 @@
 """Replay the saved fuzzing corpus."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """The fuzzer finds deliberately planted bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from struct import pack
 from typing import Any

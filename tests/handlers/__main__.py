@@ -1,7 +1,5 @@
 """Run random programs in which all features meet: python -m tests.handlers node:1..100"""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

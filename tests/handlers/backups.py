@@ -1,7 +1,5 @@
 """Takes a program's backups, and reads each of them on a node of its own."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import trio

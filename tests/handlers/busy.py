@@ -4,8 +4,6 @@ The other kinds seldom keep all workers busy for long, which is when events wait
 The seeds take the situations in turn. Each draws its workers, jobs and times at random.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.handlers.programs import WORKERS, Consumer, Group, Job, Program

@@ -1,7 +1,5 @@
 """The network connections of a client that runs in the generator's own process."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from math import inf

@@ -1,7 +1,5 @@
 """The consumers that run in the generator's own process, and can be frozen and killed there."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import contextmanager, suppress
 from itertools import count, cycle

@@ -1,7 +1,5 @@
 """The end of a program: all faults are over, and everything must come right."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from math import inf

@@ -1,7 +1,5 @@
 """Turns a seed into a program. Each program uses a random subset of the steps."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.handlers.busy import generate_busy

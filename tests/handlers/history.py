@@ -1,7 +1,5 @@
 """What the users of a program could observe, in seconds since its start."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from math import inf

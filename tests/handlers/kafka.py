@@ -1,7 +1,5 @@
 """A Kafka client for virtual time, in which librdkafka cannot run."""
 
-from __future__ import annotations
-
 import struct
 from datetime import timedelta
 from zlib import crc32

@@ -1,7 +1,5 @@
 """The faults of the product that the generator finds, and that are not fixed yet."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 #: In the place of rules, for a fault that can break many.

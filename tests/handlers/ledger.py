@@ -4,8 +4,6 @@ A call takes effect at some moment between its start and its return, and one tha
 take effect at any later moment. A restore may undo whatever ended after its backup began.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 

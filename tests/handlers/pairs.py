@@ -1,7 +1,5 @@
 """The table of pairs: which two features have been active at the same time, on one topic."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import combinations, product
 from math import inf

@@ -1,7 +1,5 @@
 """Publishes jobs through each entrance. Every function makes one attempt."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 

@@ -1,7 +1,5 @@
 """What a program is: one topic, its groups and consumers, its machines, and what happens to them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """Runs a program on the stage that it needs, and returns its history."""
 
-from __future__ import annotations
-
 import gc
 from dataclasses import replace
 from pathlib import Path

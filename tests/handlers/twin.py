@@ -1,7 +1,5 @@
 """Compares a Celery program's outcome with the same program's on Redis."""
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

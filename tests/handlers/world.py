@@ -1,7 +1,5 @@
 """Runs a program on a stage, and records its history."""
 
-from __future__ import annotations
-
 import traceback
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager

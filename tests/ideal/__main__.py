@@ -1,7 +1,5 @@
 """Compare delivery with an ideal queue: python -m tests.ideal 1..200"""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Compares the waits of a workload on real nodes with those in the ideal queue."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from itertools import count

@@ -3,8 +3,6 @@
 It is central, knows every slot's state at once, and costs no time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from heapq import heappop, heappush

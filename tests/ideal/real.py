@@ -1,7 +1,5 @@
 """Runs a workload on real nodes and workers, in virtual time."""
 
-from __future__ import annotations
-
 import gc
 from contextlib import AsyncExitStack
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Measures how long partitions and keys wait for their turns."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 

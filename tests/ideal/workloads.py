@@ -1,7 +1,5 @@
 """Seeded workloads without faults: workers, the topics that they share, and when jobs come due."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from functools import cached_property

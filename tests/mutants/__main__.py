@@ -7,8 +7,6 @@ budget. `--controls` first checks that those tests pass on unmodified code. `--r
 programs in the place of each mutant's own tests, until one fails.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Callable, Iterable, Sequence

@@ -3,8 +3,6 @@
 It is loaded with `-p` before any test is imported, so tests with custom settings inherit it.
 """
 
-from __future__ import annotations
-
 from hypothesis import Phase, settings
 
 settings.register_profile("trial", phases=(Phase.explicit, Phase.generate), database=None)

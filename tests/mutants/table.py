@@ -4,8 +4,6 @@ A patch replaces text that must occur exactly once in a product file. Any other 
 table is out of date, and is an error.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import tomllib

@@ -1,7 +1,5 @@
 """Each mutant applies to the current source and names a guarantee and an existing test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

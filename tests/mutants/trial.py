@@ -4,8 +4,6 @@ The checkout is never modified. PYTHONPATH points to the copy and takes preceden
 installation, including in subprocesses.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

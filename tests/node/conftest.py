@@ -1,7 +1,5 @@
 """What the tests of the node share."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Judge an overloaded node against a plain queue: python -m tests.overload 1..60"""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

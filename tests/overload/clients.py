@@ -1,7 +1,5 @@
 """The clients of each entrance. They send on time, however slow the node is, and note the answers."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

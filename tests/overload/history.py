@@ -1,7 +1,5 @@
 """What the clients of a run have seen, and what the node has stored."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from math import inf

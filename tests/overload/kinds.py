@@ -1,7 +1,5 @@
 """Builds a request of each kind. A test compares these tables with the message classes."""
 
-from __future__ import annotations
-
 from array import array
 
 from chronosdb.wire import encode_batch

@@ -1,7 +1,5 @@
 """The measures of the judge: a queue that never refuses, and the callers' fair shares."""
 
-from __future__ import annotations
-
 from collections import OrderedDict, defaultdict, deque
 from math import inf
 

@@ -1,7 +1,5 @@
 """A virtual clock in which the work of tasks takes time, whatever the version of the product."""
 
-from __future__ import annotations
-
 import sys
 
 import trio

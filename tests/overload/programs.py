@@ -1,7 +1,5 @@
 """Seeded demand. Amounts are seconds of the node's work, so they overload a node of any speed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

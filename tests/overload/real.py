@@ -1,7 +1,5 @@
 """Runs a program on a real node whose work takes virtual time."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """The rules for an overloaded node. Each yields one item for a case: a complaint, or None."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import pairwise
 from typing import NamedTuple

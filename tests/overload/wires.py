@@ -1,7 +1,5 @@
 """Connections whose clients are callbacks, so that a busy node cannot slow them down."""
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from operator import call

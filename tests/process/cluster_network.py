@@ -4,8 +4,6 @@ Each node advertises its proxy's address. The first frame of a connection names 
 text, so the proxy knows both ends. Blocked data is held silently rather than dropped, as with TCP.
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """A local cluster of real `chronos-node` processes."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Fixtures that start and stop node processes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -5,8 +5,6 @@ workers, or as a cluster node, and is killed. This version then gains workers, b
 machine, loses workers and gains them again. Every event must be there after each step.
 """
 
-from __future__ import annotations
-
 import signal
 import tempfile
 from pathlib import Path

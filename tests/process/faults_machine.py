@@ -3,8 +3,6 @@
 Each one reports missing prerequisites up front and cleans up after itself.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

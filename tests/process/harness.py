@@ -1,7 +1,5 @@
 """Helpers for tests that run real node processes and the real CLI."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import signal

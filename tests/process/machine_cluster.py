@@ -1,7 +1,5 @@
 """A local cluster of real machines: each is a supervisor with its workers."""
 
-from __future__ import annotations
-
 import re
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Run with `python -m tests.process.machine_upgrade`. A producer publishes through
 of each version runs long jobs. At the end the upgrade is finalized, and the jobs' topics are split.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 

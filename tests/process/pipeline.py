@@ -1,7 +1,5 @@
 """Run a three-stage transactional pipeline on real processes, killing workers and leaders."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections import Counter

@@ -1,7 +1,5 @@
 """A worker process for all stages of the pipeline: `pipeline_worker SERVERS HISTORY_FILE`."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import AbstractContextManager

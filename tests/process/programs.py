@@ -1,7 +1,5 @@
 """Application processes, such as workers and web servers, that use a node."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ The load generator can block for 100 ms at a time, which would delay peer traffi
 leases. The process reads JSON commands from stdin and exits at EOF.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -8,8 +8,6 @@ extracted from git and uses this environment's libraries. The load and checker c
 an upgraded standalone node. A worker of each version runs long jobs throughout.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Running the blocking client in a thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

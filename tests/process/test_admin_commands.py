@@ -1,7 +1,5 @@
 """The group, dead-letter and topic deletion commands against a real node."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """`chronos demo --cluster`, on free ports and with shorter phases."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A real three-node cluster stays available and recovers when one disk is corrupt or full."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The proxies that cut the links of a local cluster."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.peers.frames import framed

@@ -1,7 +1,5 @@
 """Basic CLI commands against a real node."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Log corruption at startup: a torn tail is truncated, but acknowledged data never is."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

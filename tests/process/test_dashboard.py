@@ -1,7 +1,5 @@
 """The dashboard in headless Chromium, against node processes that require a login."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

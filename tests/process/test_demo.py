@@ -1,7 +1,5 @@
 """`chronos demo`: the guarantees hold, and it cleans up when stopped."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import os

@@ -1,7 +1,5 @@
 """Run the programs in docs/examples and the code in the guides against a real node."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from pathlib import Path

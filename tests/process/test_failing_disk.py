@@ -1,7 +1,5 @@
 """Disk faults: a node waits out a full disk and exits on a failed one."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

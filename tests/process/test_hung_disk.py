@@ -1,7 +1,5 @@
 """A real standalone node keeps answering while its fsyncs hang, and says that they do."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Imports and exports of event files against a real node with several partitions."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

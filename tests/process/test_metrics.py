@@ -1,7 +1,5 @@
 """A real node's `/metrics` has the right values and matches docs/metrics.md."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A node raises its open file limit and serves more partitions than it has descriptors."""
 
-from __future__ import annotations
-
 import resource
 from collections import Counter
 

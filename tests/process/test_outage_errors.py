@@ -1,7 +1,5 @@
 """At every entrance, a publish that fails in an outage says what is wrong and what to run next."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

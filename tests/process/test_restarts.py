@@ -1,7 +1,5 @@
 """Events, timers, cursors and deduplication survive restarts of a real node."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

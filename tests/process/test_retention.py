@@ -1,7 +1,5 @@
 """Kill a real node repeatedly while retention deletes old segments."""
 
-from __future__ import annotations
-
 import shutil
 from random import Random
 

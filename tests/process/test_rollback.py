@@ -1,7 +1,5 @@
 """An undetectable rollback on three real nodes, and its repair."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

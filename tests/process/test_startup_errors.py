@@ -1,7 +1,5 @@
 """A node that cannot start prints a one-line error and exits with 1 or 2."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

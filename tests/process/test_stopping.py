@@ -1,7 +1,5 @@
 """On SIGTERM or SIGINT, a node drains, syncs and exits with 0, even under load."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The synchronous client, used from threads against a real node."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import socket

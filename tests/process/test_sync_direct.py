@@ -1,7 +1,5 @@
 """Publishes that the blocking client's caller sends itself, on a connection lent by the loop."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Leases, releases and closing in the synchronous client, against a real node."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

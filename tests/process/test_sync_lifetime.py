@@ -1,7 +1,5 @@
 """The blocking client without `with`, across forks, under gevent and at interpreter exit."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.process.conftest import StartNode

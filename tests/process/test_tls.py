@@ -1,7 +1,5 @@
 """TLS on real processes: generated clusters, workers, renewal, and the move from plaintext."""
 
-from __future__ import annotations
-
 import http.client
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """`chronos top` and `chronos cluster status` against a real node."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Times, durations and text as users type them, against a real node."""
 
-from __future__ import annotations
-
 import os
 import pty
 import sys

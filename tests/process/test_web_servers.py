@@ -1,7 +1,5 @@
 """The web examples under real gunicorn and uvicorn."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """Workers as processes: loading, signals and redeployment."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -1,7 +1,5 @@
 """`chronos worker` under a supervisor: waiting, probes, several processes and reloading."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

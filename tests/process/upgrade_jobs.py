@@ -1,7 +1,5 @@
 """Long jobs that run during a rolling upgrade, on a worker of each version."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from contextlib import ExitStack, asynccontextmanager

@@ -4,8 +4,6 @@ Run with `python -m tests.process.worker_fleet`. The topics allow one attempt, s
 dead letter. Some calls outlast both the ack timeout and the grace period.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """`python -m tests.proof check FILE…`: check histories, and exit with 1 on a violation."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ The dump reads only the files, uses no views and changes nothing. It shares only
 with the node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 A "copy" line has the LSN, epoch and checksum of each record, so the checker can compare replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Format errors for a history, identically in every run of a seed."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.client import ChronosError

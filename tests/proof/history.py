@@ -9,8 +9,6 @@
 batch of events is one line with a column per field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from hashlib import blake2b

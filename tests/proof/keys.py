@@ -4,8 +4,6 @@ It has topics of its own. Both features rewrite logs, each replica in its own ti
 not dumped: `checker/keys.py` judges what clients saw, and what the disks hold in the end.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read a stopped node's cluster metadata from its files, without a Raft quorum."""
 
-from __future__ import annotations
-
 from chronosdb.raft import ClusterView
 from chronosdb.raft.consensus import codec
 from chronosdb.raft.consensus.messages import COMMAND_KIND

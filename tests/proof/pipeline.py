@@ -4,8 +4,6 @@ Each transaction publishes to the next stage and to a ledger. It uses ids of its
 `replace=True`, so that deduplication can hide neither a second commit nor a repeated effect.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from typing import Any, Final

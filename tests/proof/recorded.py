@@ -4,8 +4,6 @@ Methods match `chronosdb.client.Client`, except that times must be epoch millise
 supplies the clocks, so the wrapper works in both virtual and real time.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from itertools import count

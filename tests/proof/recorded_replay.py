@@ -1,7 +1,5 @@
 """A replay that records its events in a history."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, Self

@@ -1,7 +1,5 @@
 """A subscription that records deliveries, acks, nacks and extensions in a history."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, overload

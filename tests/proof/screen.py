@@ -1,7 +1,5 @@
 """Print a verdict: a coverage table and the history lines behind each violation."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path

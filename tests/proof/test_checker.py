@@ -1,7 +1,5 @@
 """The checker accepts the real node's histories and rejects the bad golden histories."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Dumping a stopped node's logs as history lines."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

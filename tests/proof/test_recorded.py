@@ -1,7 +1,5 @@
 """The history that the recording client writes, with a real node in virtual time."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """A row of the table of public operations."""
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass, field
 
 

@@ -1,7 +1,5 @@
 """Every method of the client and every HTTP route, and how four harnesses cover it."""
 
-from __future__ import annotations
-
 from functools import partial as p
 
 from chronosdb.client import Guard

@@ -6,8 +6,6 @@
 acknowledged command applied and no refused one.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

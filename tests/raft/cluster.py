@@ -4,8 +4,6 @@ It continuously checks for one leader per term, equal states at equal indexes, a
 entries.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections import Counter, defaultdict

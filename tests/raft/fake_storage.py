@@ -1,7 +1,5 @@
 """In-memory storage that can lose unsynced data, tear writes and fail at a chosen call."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """The state machine, with short ways to place and lead partitions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from chronosdb.raft import AlterPartitions, CreateTopic, PartitionChange, RegisterNode, Result

@@ -1,7 +1,5 @@
 """The state machine, with short ways to change schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

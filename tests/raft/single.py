@@ -1,7 +1,5 @@
 """A standalone replica with a fake clock. See `cluster` for several."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

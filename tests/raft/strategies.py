@@ -1,7 +1,5 @@
 """Hypothesis strategies for requests. Few names are used, so that commands interact."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from chronosdb.raft import (

@@ -1,7 +1,5 @@
 """Partition assignments of ordered groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.raft import (

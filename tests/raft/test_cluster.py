@@ -1,7 +1,5 @@
 """Three voters over an in-memory network."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from itertools import count

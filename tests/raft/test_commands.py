@@ -1,7 +1,5 @@
 """Command encoding: round trips and strict decoding."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

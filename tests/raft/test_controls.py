@@ -1,7 +1,5 @@
 """The stored controls of groups."""
 
-from __future__ import annotations
-
 from chronosdb.raft import CreateTopic, PauseGroup, PutGroup, Status, UpdateGroup, limits
 from tests.raft.machine import copied
 

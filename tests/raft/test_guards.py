@@ -1,7 +1,5 @@
 """The message guards, each of which works around one PySyncObj bug."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.raft import BadMessageError, Message

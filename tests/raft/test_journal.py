@@ -1,7 +1,5 @@
 """Journal durability, truncation and compaction under crashes."""
 
-from __future__ import annotations
-
 import struct
 from zlib import crc32
 

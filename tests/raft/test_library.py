@@ -1,7 +1,5 @@
 """Contract tests for the PySyncObj internals that library.py and facades.py rely on."""
 
-from __future__ import annotations
-
 import importlib.util
 import inspect
 import random

@@ -1,7 +1,5 @@
 """Tracking voters through appends, truncations and snapshots."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

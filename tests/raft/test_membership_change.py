@@ -1,7 +1,5 @@
 """Voter changes, leadership transfers and snapshots in a running cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Node admission, enrollment, states and removal."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

@@ -1,7 +1,5 @@
 """Compatibility with a metadata directory written by the single-node version 0.1."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from chronosdb.raft import BumpEpochs, CreateTopic, NodeState

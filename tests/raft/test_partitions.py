@@ -1,7 +1,5 @@
 """Changes to partition replicas, leaders and in-sync sets."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Replica placement is balanced, rack-aware and stable."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Granting and counting pre-votes."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.raft.consensus.messages import check

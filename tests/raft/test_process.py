@@ -1,7 +1,5 @@
 """A real process on a real directory, killed with -9 while it commits."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A standalone replica: leadership, durability, refusals, fail-stop and compaction."""
 
-from __future__ import annotations
-
 import pickle
 from dataclasses import replace
 

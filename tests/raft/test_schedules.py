@@ -1,7 +1,5 @@
 """Schedule generations, progress and limits."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

@@ -1,7 +1,5 @@
 """The result cache and its limits."""
 
-from __future__ import annotations
-
 from chronosdb.raft import Result, Status
 from chronosdb.raft.limits import RESULTS_PER_SESSION_MAX, SESSIONS_MAX
 from chronosdb.raft.machine.sessions import Sessions

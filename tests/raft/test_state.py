@@ -1,7 +1,5 @@
 """The metadata state machine: determinism, idempotence, validation and snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgpack

@@ -1,7 +1,5 @@
 """The files of a metadata directory, and the examples in FORMAT.md."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from pathlib import Path

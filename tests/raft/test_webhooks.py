@@ -1,7 +1,5 @@
 """Webhook records: compare-and-set, their lifetime, and what snapshots and backups hold."""
 
-from __future__ import annotations
-
 import msgpack
 import pytest
 

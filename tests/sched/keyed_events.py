@@ -1,7 +1,5 @@
 """Short ways to fill a queue with keyed events, and to read its positions."""
 
-from __future__ import annotations
-
 from tests.sched.clocks import instant
 
 

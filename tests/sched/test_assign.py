@@ -1,7 +1,5 @@
 """Assignment: even, sticky, deterministic."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import product
 

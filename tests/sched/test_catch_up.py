@@ -1,7 +1,5 @@
 """Catch-up policies for missed occurrences."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import takewhile
 

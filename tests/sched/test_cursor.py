@@ -1,7 +1,5 @@
 """Cursor against a set model, and the decoding of corrupt cursors."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The fair queue, against a model that keeps a list per key."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

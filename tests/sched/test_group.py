@@ -1,7 +1,5 @@
 """GroupQueue against a model of each position's state, and its individual rules."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The lazy heap against a set."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st

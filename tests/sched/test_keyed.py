@@ -1,7 +1,5 @@
 """Key order in `KeyedQueue`, checked against the rule itself under random operations."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.sched import Cursor, KeyedQueue, RetryPolicy, keyed

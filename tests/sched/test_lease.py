@@ -1,7 +1,5 @@
 """The lease table against a dict of positions."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """One ring of the wheel."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

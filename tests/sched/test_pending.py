@@ -1,7 +1,5 @@
 """PendingSet against a set model, and the decoding of corrupt sets."""
 
-from __future__ import annotations
-
 import zlib
 
 import numpy as np

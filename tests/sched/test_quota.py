@@ -1,7 +1,5 @@
 """The division of a group's limits between nodes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

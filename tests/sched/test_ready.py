@@ -1,7 +1,5 @@
 """The ready queue against a sorted list."""
 
-from __future__ import annotations
-
 import numpy as np
 from hypothesis import settings
 from hypothesis import strategies as st

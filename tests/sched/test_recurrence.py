@@ -1,7 +1,5 @@
 """Recurrence against a minute-by-minute wall-clock model, across daylight saving changes."""
 
-from __future__ import annotations
-
 import datetime as dt
 from contextlib import suppress
 from itertools import islice, pairwise, takewhile

@@ -1,7 +1,5 @@
 """Backoff bounds and growth, and validation of retry policies."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

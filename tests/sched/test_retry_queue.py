@@ -1,7 +1,5 @@
 """Retries: due by time, handed out by position."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.sched import Retry, RetryQueue

@@ -1,7 +1,5 @@
 """RunSet against a set, RunMap against a dict."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Buffered, claimed and suspected events in a group's queue."""
 
-from __future__ import annotations
-
 from chronosdb.sched import Cursor, Grant, GroupQueue, RetryPolicy
 from tests.sched.clocks import instant
 

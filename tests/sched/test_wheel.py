@@ -1,7 +1,5 @@
 """The wheel against a sorted list."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Make one node's disk lose synced data by truncating or rolling back its files (I18)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Final, final

@@ -1,7 +1,5 @@
 """Run many simulation seeds in parallel and summarize the results."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Simulated clients: publishers, consumers, and a clerk that queries and changes events."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress

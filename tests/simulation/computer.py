@@ -4,8 +4,6 @@ It extends `chronosdb.testing.machine` with interleaved threads, a drifting cloc
 process and a network interface. All of its I/O is added to the trace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from math import inf

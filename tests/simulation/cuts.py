@@ -1,7 +1,5 @@
 """Choose the links that a network partition blocks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import permutations
 

@@ -5,8 +5,6 @@ anything, and then tries every partition to see whether status was right. A `Led
 events. In every fifth seed, one founder starts only after the first topics are in use.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count

@@ -4,8 +4,6 @@ The history checker sees only the final logs, where a loss may be hidden: an eve
 lost fires again, usually at the same position.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, final

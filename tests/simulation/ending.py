@@ -1,7 +1,5 @@
 """The final phase of a run: end all faults and require due events to arrive in bounded time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, final

@@ -4,8 +4,6 @@ They share a topic of their own. After healing, each must have got every acknowl
 that is cut off from its peers must never tell them that there is nothing to do (I31).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Simulated clients and an endpoint for the workload of `tests.proof.keys`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, final

@@ -4,8 +4,6 @@ It needs half the loop iterations of trio's `MockClock(autojump_threshold=0)`, b
 wait for external I/O. It does not support `wait_all_tasks_blocked`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count

@@ -4,8 +4,6 @@ No event of a run truly expires, or outlives the retention or the dedup window. 
 stored, stay a duplicate, and arrive once it is due.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, final

@@ -1,7 +1,5 @@
 """Bad sectors and flipped bits in one node's logs, for the scrub and the replicas to repair."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from chronosdb.node.app.clustered import ClusterMode

@@ -3,8 +3,6 @@
 The history checker assumes one history, and clocks that are nearly right. A `Ledger` judges instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, final

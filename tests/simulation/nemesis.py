@@ -1,7 +1,5 @@
 """The nemesis injects process, disk, clock, network and client faults."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager

@@ -5,8 +5,6 @@ order. Bytes wait while the link is blocked, and a broken connection can lose an
 bytes in flight. A lost packet holds up all later bytes of its wire, and no other wire.
 """
 
-from __future__ import annotations
-
 import errno
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A simulated operator that moves leaders and replicas and replaces nodes during faults."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count

@@ -4,8 +4,6 @@ The limits (I16, I22, I42) are checked only in runs without other faults. That n
 deliver from one partition (I9) is checked in all runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial

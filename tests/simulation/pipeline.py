@@ -1,7 +1,5 @@
 """Simulated clients that feed and run the transactional pipeline of `tests.proof.pipeline`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from typing import Final, final

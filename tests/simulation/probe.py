@@ -1,7 +1,5 @@
 """A publisher that measures what one fault costs: its waits for acks, and the changes of leader."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

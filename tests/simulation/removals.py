@@ -3,8 +3,6 @@
 There is no check of its own: every run requires that a node exits only because of its disk.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 

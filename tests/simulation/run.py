@@ -1,7 +1,5 @@
 """One simulation run: inject faults under load, heal, and check the history."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import warnings

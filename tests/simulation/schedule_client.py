@@ -1,7 +1,5 @@
 """A simulated client that manages a recurring schedule."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from typing import Final, final

@@ -1,7 +1,5 @@
 """Cuts the log of a quiet standalone node, which must then refuse to start (guarantee I14)."""
 
-from __future__ import annotations
-
 from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.random_source import Random

@@ -1,7 +1,5 @@
 """Disks that hang or crawl, and the check that their nodes step aside (guarantee I22)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import Final, final

@@ -1,7 +1,5 @@
 """Slow reads and CPU limits, and the check that they only slow a partition down (guarantee I26)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, final
 

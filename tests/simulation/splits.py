@@ -4,8 +4,6 @@ Its application sends each key's jobs one after another, sets timers and cancels
 lost, stored twice or out of its key's order, and a split must succeed once the faults have ended.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from itertools import count

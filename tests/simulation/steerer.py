@@ -1,7 +1,5 @@
 """A simulated operator who creates, pauses and limits consumer groups."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any, final
 

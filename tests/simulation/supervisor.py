@@ -1,7 +1,5 @@
 """Start, stop and restart a simulated node, and check why it exited."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 from typing import Final, final

@@ -4,8 +4,6 @@ A seed omits most faults and takes some settings to extremes. Mixing everything 
 need, for example, tiny segments and no crashes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from math import inf

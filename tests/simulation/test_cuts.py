@@ -1,7 +1,5 @@
 """The shapes of simulated network partitions."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.testing.random_source import Random

@@ -1,7 +1,5 @@
 """The simulation's virtual clock."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import trio

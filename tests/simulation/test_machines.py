@@ -1,7 +1,5 @@
 """Simulated disks after a kill or power cut, and simulated wall clocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.testing.memory_disk import MemoryDisk, PowerCut

@@ -1,7 +1,5 @@
 """Connections between simulated machines."""
 
-from __future__ import annotations
-
 import errno
 from math import inf
 

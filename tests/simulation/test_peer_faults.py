@@ -1,7 +1,5 @@
 """Each fault of `peer_faults.py` alone, on three nodes with default settings."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import cache
 from math import inf

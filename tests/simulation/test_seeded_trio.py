@@ -1,7 +1,5 @@
 """Check the private trio APIs that tests/support/seeded_trio.py relies on."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.support.seeded_trio import schedule_by

@@ -1,7 +1,5 @@
 """A few simulation seeds. Use `python -m tests.simulate` for more."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Pausing a simulated process (tests/support/stopped_tasks.py)."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.virtual_time import in_virtual_time

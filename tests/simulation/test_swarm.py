@@ -1,7 +1,5 @@
 """How a seed's configuration varies with the length of the run."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.swarm import swarm

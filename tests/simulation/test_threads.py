@@ -1,7 +1,5 @@
 """Worker threads that take turns with the event loop."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

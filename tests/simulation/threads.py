@@ -5,8 +5,6 @@ and its fsync, as with real threads. Only one thread runs at a time, and virtual
 the order.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 from collections.abc import Callable

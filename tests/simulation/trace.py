@@ -4,8 +4,6 @@ Runs with equal digests read the same times, sent the same bytes and made the sa
 readable log is produced only on request.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from hashlib import blake2b

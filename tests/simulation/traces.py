@@ -1,7 +1,5 @@
 """Sample the state of every replica for the checker (I9 to I11), and check who may deliver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final, final
 

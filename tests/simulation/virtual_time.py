@@ -1,7 +1,5 @@
 """Run tests of simulation components in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial, wraps
 from typing import Any

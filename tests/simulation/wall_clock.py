@@ -1,7 +1,5 @@
 """A simulated wall clock that can drift and be stepped."""
 
-from __future__ import annotations
-
 from typing import final
 
 from tests.simulation.leaping_clock import LeapingClock

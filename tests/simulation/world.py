@@ -1,7 +1,5 @@
 """The shared state of a simulation run: hosts, network and history."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Run random programs against the model: python -m tests.spec --seeds 1..500 --nodes 3"""
 
-from __future__ import annotations
-
 import logging
 import sys
 import traceback

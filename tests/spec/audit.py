@@ -1,7 +1,5 @@
 """Compares every listing, count, lag and story with the model."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import trio

@@ -1,7 +1,5 @@
 """The consumers of a program. Each takes one event at a time, and holds it until told otherwise."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import trio

@@ -1,7 +1,5 @@
 """The table of operations by the state of their event, and the cells that cannot be reached."""
 
-from __future__ import annotations
-
 STATES = (
     "pending",
     "waiting",

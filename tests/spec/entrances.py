@@ -1,7 +1,5 @@
 """The ways into the product. Each makes the same calls, and answers in the model's terms."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ entrances, which reaches deeper states than using all would, and most seeds have
 features meet. Steps aim at the model's present events, giving each state the same chance.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from itertools import count, cycle
 from random import Random

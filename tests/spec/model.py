@@ -5,8 +5,6 @@ no answer depends on timing. A method returns the set of answers that the manual
 for a count. The README lists the decisions taken where the manual is silent.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter, deque
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Pauses and resumes a queue and its priorities, and compares them. They have topics of their own."""
 
-from __future__ import annotations
-
 from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.priority_model import QUEUE, PriorityModel
 

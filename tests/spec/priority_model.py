@@ -1,7 +1,5 @@
 """What pausing and resuming mean for a Celery or Django queue and its priorities (I24)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 QUEUE = "queue"

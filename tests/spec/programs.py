@@ -1,7 +1,5 @@
 """Runs programs against the model, and shrinks those that disagree with it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field, replace
 

@@ -3,8 +3,6 @@
 A step that does not apply to the model's state does nothing, so any part of a program is a program.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """What a user of recurring schedules can observe, written from the manual; see `model.py`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Makes the calls on schedules, and compares them. They have a topic of their own."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from chronosdb.client import NotFound

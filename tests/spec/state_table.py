@@ -3,8 +3,6 @@
 `python -m tests.spec.state_table` rewrites them.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The real nodes that a program runs on, in virtual time, and the faults between its steps."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import asynccontextmanager, suppress
 from unittest.mock import patch

@@ -4,8 +4,6 @@ It uses one partition and one group. Each assertion names the guarantee that it 
 is not a failure: an unanswered request may or may not have taken effect, and is retried later.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from contextlib import suppress

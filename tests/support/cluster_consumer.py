@@ -1,7 +1,5 @@
 """A raw group member that subscribes on several nodes, and related cluster test helpers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import final
 

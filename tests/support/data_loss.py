@@ -1,7 +1,5 @@
 """Ways for a stopped in-memory machine to lose data that it had synced."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

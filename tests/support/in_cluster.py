@@ -1,7 +1,5 @@
 """An in-process cluster on a partitionable network. See `in_process` for a single node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace

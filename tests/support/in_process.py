@@ -3,8 +3,6 @@
 Task scheduling is seeded and time is virtual, so every run is reproducible.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, final

@@ -1,7 +1,5 @@
 """Several hosts in memory, with connections that can be cut, silenced or reset."""
 
-from __future__ import annotations
-
 import errno
 from math import inf
 from typing import final

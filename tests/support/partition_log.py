@@ -1,7 +1,5 @@
 """Helpers that read a partition's log directly from a node's disk."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import final
 

@@ -1,7 +1,5 @@
 """A throwaway certificate authority with its files on disk."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A minimal client on `wire.Session` that reads only while a test is waiting."""
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A test client that manages recurring schedules on topic "t" and consumes their events."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ This uses the same trio internals as Hypothesis. tests/simulation/test_seeded_tr
 assumptions about them.
 """
 
-from __future__ import annotations
-
 import trio
 
 from tests.support.taskless import hide_tasks_from_callbacks

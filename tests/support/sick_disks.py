@@ -1,7 +1,5 @@
 """Lets in-process nodes' disks hang or crawl in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

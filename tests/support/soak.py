@@ -1,7 +1,5 @@
 """Split a test's parameters between `make test` and `make soak`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

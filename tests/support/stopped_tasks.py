@@ -4,8 +4,6 @@ Timers keep running and take effect when the process resumes. This uses trio int
 tests/simulation/test_stopped_tasks.py checks our assumptions about them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ Every UTC minute is converted to local time and matched against the cron fields.
 never occur are the daylight saving gaps.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections import defaultdict
 from dataclasses import dataclass

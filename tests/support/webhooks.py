@@ -1,7 +1,5 @@
 """A scripted webhook receiver, and an in-memory internet on which in-process nodes reach it."""
 
-from __future__ import annotations
-
 import datetime as dt
 import inspect
 from contextlib import asynccontextmanager, suppress

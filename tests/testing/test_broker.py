@@ -1,7 +1,5 @@
 """`chronosdb.testing.Broker`, tested through its public API."""
 
-from __future__ import annotations
-
 import datetime as dt
 import threading
 import time

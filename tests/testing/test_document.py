@@ -1,7 +1,5 @@
 """The examples of docs/testing.md pass under plain pytest in an empty directory."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """`chronosdb.testing` on systems that cannot run a real node."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

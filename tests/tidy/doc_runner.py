@@ -1,7 +1,5 @@
 """A runner for the shell and Python examples in a Markdown document."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Reads the tables of docs/metrics.md."""
 
-from __future__ import annotations
-
 import re
 
 from tests.tidy.repository import read

@@ -1,7 +1,5 @@
 """Repository paths and file helpers for the tidy tests."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """Declared and imported libraries must match docs/dependencies.md and tests/DEPENDENCIES.md."""
 
-from __future__ import annotations
-
 import ast
 import logging
 import re

@@ -1,7 +1,5 @@
 """Every command and option shown in the documentation must exist."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Layout rules for the `chronosdb` namespace package and for the tests."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

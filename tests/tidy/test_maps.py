@@ -1,7 +1,5 @@
 """The links, package list and seam list in the documentation must match the repository."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

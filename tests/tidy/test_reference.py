@@ -1,7 +1,5 @@
 """The pages of the Python reference must show each public name once."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from importlib import import_module

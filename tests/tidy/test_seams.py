@@ -1,7 +1,5 @@
 """Only the seam modules may access the clock, disk, network, threads and randomness."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 from pathlib import PurePath

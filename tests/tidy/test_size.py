@@ -1,7 +1,5 @@
 """The limit on function length."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

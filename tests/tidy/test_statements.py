@@ -1,7 +1,5 @@
 """A statement does one thing: it assigns one value, or asserts one fact."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

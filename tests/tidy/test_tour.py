@@ -1,7 +1,5 @@
 """The examples in the README, the two tours and the workers guide must print the documented output."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Final

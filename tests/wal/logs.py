@@ -1,7 +1,5 @@
 """Shared options and helpers for log tests."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A reader in another process may miss concurrent appends, but never reports corruption."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Replicating raw records between logs."""
 
-from __future__ import annotations
-
 import errno
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Deleting old segments, with concurrent readers and crashes."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from itertools import combinations, pairwise

@@ -1,7 +1,5 @@
 """An I/O error or power cut at every disk call loses no acknowledged record (I1, I15)."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from random import Random

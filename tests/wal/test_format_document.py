@@ -1,7 +1,5 @@
 """The worked example in FORMAT.md matches the bytes that the code writes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

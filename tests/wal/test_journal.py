@@ -1,7 +1,5 @@
 """The journal's void marks and replay. `tests/crash` checks them in all crash states."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from functools import partial

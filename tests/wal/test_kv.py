@@ -1,7 +1,5 @@
 """The KeyValue contract for both stores, and LevelDB's handling of corrupt files."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

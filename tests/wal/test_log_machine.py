@@ -1,7 +1,5 @@
 """Model-based test of a log under appends, syncs, drops, crashes and restarts."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

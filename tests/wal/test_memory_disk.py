@@ -1,7 +1,5 @@
 """MemoryDisk models the durability and failures of a real disk."""
 
-from __future__ import annotations
-
 import errno
 from random import Random
 

@@ -1,7 +1,5 @@
 """OsDisk, and logs on a real file system."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

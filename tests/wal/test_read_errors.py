@@ -1,7 +1,5 @@
 """A read error names the affected record and leaves the other records readable."""
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Reads from other threads stay correct during appends."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.wal import LogOptions, OsDisk

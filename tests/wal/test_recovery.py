@@ -1,7 +1,5 @@
 """Torn tail or corruption: the decision table, and real logs for its rows."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Repairing corrupt records from another replica, without changing any other byte."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from random import Random

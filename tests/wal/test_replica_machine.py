@@ -3,8 +3,6 @@
 An interrupted operation must leave the old or the new state, including all durable records.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING
 

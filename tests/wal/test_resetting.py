@@ -1,7 +1,5 @@
 """Resetting a log is atomic across crashes."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from random import Random

@@ -1,7 +1,5 @@
 """Segment rolls and sidecars across restarts."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.wal import SEAL_KIND, Draft, Log, Record

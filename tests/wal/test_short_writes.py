@@ -1,7 +1,5 @@
 """Short and interrupted system calls on a real disk."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

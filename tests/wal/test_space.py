@@ -1,7 +1,5 @@
 """Space reservation detects a full disk before anything is written."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

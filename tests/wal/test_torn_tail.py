@@ -1,7 +1,5 @@
 """Corruption at any byte of a log never causes wrong data or silent loss (I14)."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

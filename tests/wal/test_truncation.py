@@ -1,7 +1,5 @@
 """Log truncation, with concurrent readers and crashes."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from random import Random

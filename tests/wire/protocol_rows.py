@@ -1,7 +1,5 @@
 """Renders message types as the table rows of docs/protocol.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Hypothesis strategies for rows, batches and messages."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from chronosdb.wire import EventBatch, Row, encode_batch

@@ -1,7 +1,5 @@
 """Adding and removing failure details preserves the original headers."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

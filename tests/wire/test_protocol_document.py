@@ -1,7 +1,5 @@
 """Checks docs/protocol.md against the code."""
 
-from __future__ import annotations
-
 import re
 from typing import get_args
 

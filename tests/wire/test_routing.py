@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from aiokafka.partitioner import DefaultPartitioner
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The one-event codec agrees with the columnar one."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

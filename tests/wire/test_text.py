@@ -1,7 +1,5 @@
 """Display of user-supplied text."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.wire.text import printable

@@ -1,7 +1,5 @@
 """Times and zones as people and other programs write them."""
 
-from __future__ import annotations
-
 import datetime as dt
 import email.utils
 import re

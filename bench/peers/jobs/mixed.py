@@ -3,8 +3,6 @@
 The command `work` runs a worker with one slot. `enqueue FIRST COUNT LONG_S` enqueues numbered jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

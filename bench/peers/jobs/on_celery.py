@@ -3,8 +3,6 @@
 The tuned case has a finer timer, and the prefetching that Celery's guide advises for short tasks.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from celery import Celery

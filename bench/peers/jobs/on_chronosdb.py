@@ -1,7 +1,5 @@
 """The jobs of `pieces/jobs.py` on ChronosDB, with default settings."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from typing import Any

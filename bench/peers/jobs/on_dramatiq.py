@@ -4,8 +4,6 @@ An idle worker polls Redis, and checks the delayed jobs that it holds, at interv
 The tuned case shortens that interval.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -3,8 +3,6 @@
 Oban's *stager* makes due jobs available once a second. The tuned case shortens that interval.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

@@ -3,8 +3,6 @@
 An idle worker looks for due jobs every five seconds. The tuned case shortens that interval.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 

@@ -7,8 +7,6 @@ Each application's `main` takes one of these commands:
 - `enqueue COUNT DELAY_S PAUSE_S` enqueues jobs one at a time, and prints the median seconds for one.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import sys

@@ -3,8 +3,6 @@
 It runs on trio and asyncio; start with `connect`. The blocking API is `chronosdb.client.sync`.
 """
 
-from __future__ import annotations
-
 from chronosdb.client.administration.auth import AuthAdmin, IssuedToken
 from chronosdb.client.administration.dead_letters import DeadLetter
 from chronosdb.client.administration.schedules import Schedule, ScheduleWarning

@@ -1,7 +1,5 @@
 """The requests that a backup sends to read metadata and logs from a running node or cluster."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

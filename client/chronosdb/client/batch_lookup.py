@@ -1,7 +1,5 @@
 """Getting and cancelling many events by their ids. For each, the result is that of `lookup.py`."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from contextlib import suppress

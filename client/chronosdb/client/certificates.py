@@ -1,7 +1,5 @@
 """A small certificate authority, and the reading of certificates."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ipaddress
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """The public async client API."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Joining a group in whatever mode it has, as workers and `consume(mode=None)` do."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Getting, cancelling and rescheduling an event by its id; see `chronosdb.wire.routing`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 Every partition is asked, even for one key; see `chronosdb.wire.routing`.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import AsyncIterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Result types of publish and lookup requests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lookup of partition counts for routing."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Transactions: effects that are collected in a block and committed together at its end."""
 
-from __future__ import annotations
-
 import logging
 from array import array
 from collections.abc import Awaitable, Callable, Iterable

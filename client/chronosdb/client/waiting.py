@@ -1,7 +1,5 @@
 """Waiting for a job's end. One request stays open on the partition's leader, and follows it."""
 
-from __future__ import annotations
-
 from chronosdb.client.lookup import Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition

@@ -5,8 +5,6 @@ give their advice in terms of the Python client, and any other interface rewords
 message before it shows it. Released commands and nodes match the same endings, so these must not change.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, TypeAlias
 
 Interface: TypeAlias = Literal["shell", "http", "kafka"]

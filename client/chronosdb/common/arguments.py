@@ -4,8 +4,6 @@ Each check returns the validated value or raises InvalidArgument. `what` names t
 error message.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 import re

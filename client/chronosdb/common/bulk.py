@@ -3,8 +3,6 @@
 Each caller supplies its own way to send a request, and to walk over the partitions.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """The settings of a consumer group, and their bounds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The token and TLS settings with which commands and tasks connect."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, fields
 from pathlib import Path

@@ -3,8 +3,6 @@
 Schedules are stored in the rewritten form, which every released version can run.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The warning about a `min_insync` that promises more than the topic's `acks` keeps."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

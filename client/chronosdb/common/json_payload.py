@@ -1,7 +1,5 @@
 """JSON payloads: the `json=` argument of publishing methods, `event.json()`, and results."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json as stdlib_json
 from functools import partial

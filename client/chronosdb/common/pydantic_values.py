@@ -1,7 +1,5 @@
 """Encodes pydantic's values. This module never imports pydantic, but uses the application's."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

@@ -1,7 +1,5 @@
 """Finds the events for which a partition has refused a whole batch."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

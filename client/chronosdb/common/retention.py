@@ -1,7 +1,5 @@
 """Cleanup policies, and the warning about a limit that the dedup window overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The options of a publish that uses an id again: `replace`, `max_wait`, `if_pending` and `until`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple

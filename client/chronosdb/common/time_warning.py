@@ -1,7 +1,5 @@
 """The warning about a number that is valid as epoch ms, but probably meant as something else."""
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Renegotiation is not supported, so after the handshake reading never waits for a
 for a read. The two directions therefore need no locks, and one call handles any number of records.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

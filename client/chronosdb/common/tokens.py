@@ -1,7 +1,5 @@
 """Generation and hashing of authentication tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """The rules for a webhook's own headers and secret. No error quotes a value, because it is secret."""
 
-from __future__ import annotations
-
 import binascii
 import re
 from base64 import b64decode

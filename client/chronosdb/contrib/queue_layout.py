@@ -1,7 +1,5 @@
 """The options `fair` and `partitions`, with which Celery and Django create the topics of a queue."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reports the failures of handlers and Django tasks to Sentry: call `instrument()` once at start."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Final

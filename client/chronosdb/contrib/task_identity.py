@@ -7,8 +7,6 @@ other task replaces or is replaced.
 A relay may run without Celery, so this module does not import it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping

@@ -14,8 +14,6 @@ Example::
 A task is a topic with one group and one handler of a `chronosdb.client.Worker`.
 """
 
-from __future__ import annotations
-
 from chronosdb.tasks.app import Tasks
 from chronosdb.tasks.calls import current_event, progress, transaction
 from chronosdb.tasks.job import Job, JobFailed, JobTimeout, Status

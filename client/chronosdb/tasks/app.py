@@ -1,7 +1,5 @@
 """`Tasks`: an application's tasks, and the worker that runs them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The handlers that run a task's jobs, and what a task can do while it runs."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import ExitStack

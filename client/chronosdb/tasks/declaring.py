@@ -4,8 +4,6 @@ The code owns the retry settings of a task's topic, its group's `handler_rate` a
 operator's settings belong to the group, where they take precedence. Nothing is ever deleted.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress

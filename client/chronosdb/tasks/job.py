@@ -1,7 +1,5 @@
 """The handle of one job: its status, its result and its cancellation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -4,8 +4,6 @@ Each operation is written once, as an `async def` function of a `Link`. For bloc
 methods block instead of yielding, so the function ends without an event loop.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """The options of a task and of a job, and the topic that a task's options describe."""
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict

@@ -1,7 +1,5 @@
 """A task's arguments as one JSON object, and its result as one JSON value."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -3,8 +3,6 @@
 This package reads no clock, and no files other than the time zone database.
 """
 
-from __future__ import annotations
-
 from chronosdb.wire.batch import BatchBuilder, EventBatch, Row, encode_batch, encode_columns
 from chronosdb.wire.event import Event, epoch_ms
 from chronosdb.wire.routing import partition_for

@@ -15,8 +15,6 @@ time in epoch ms. Flag bit 7 (TARGETED), which only a node may set, marks a dead
 retried for one consumer group. Bits 6 and 7 together (ERASED) mark an event that was erased.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 from array import array

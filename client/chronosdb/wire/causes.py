@@ -1,7 +1,5 @@
 """The cause of a failure: its exception type and place, without the details of one event."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Length validation for the integer columns of a response."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from chronosdb.wire.errors import ProtocolError

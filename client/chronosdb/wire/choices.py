@@ -4,8 +4,6 @@ Type checkers see the words and catch a misspelling. At run time the types are `
 can decode a word that a later version adds.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 if TYPE_CHECKING:

@@ -5,8 +5,6 @@ a keep has options, such as `max_wait`. The class `Terms` holds them, and they a
 first bytes of the row's payload.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from enum import IntEnum

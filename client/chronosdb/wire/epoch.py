@@ -1,7 +1,5 @@
 """Epoch milliseconds: conversion, formatting, and detection of numbers in the wrong unit."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from typing import Final

@@ -3,8 +3,6 @@
 A publish can always be retried with the same message id: the event is stored only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, ClassVar
 

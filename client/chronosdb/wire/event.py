@@ -1,7 +1,5 @@
 """The `Event` type that publishers construct, and validation of its fields."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, TypeAlias

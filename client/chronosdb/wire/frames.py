@@ -1,7 +1,5 @@
 """Framing: a u32 big-endian length, then that many bytes of one msgpack message."""
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

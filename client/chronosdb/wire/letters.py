@@ -4,8 +4,6 @@ A user header that collides with a failure header, or starts with `original.`, i
 `original.<name>`, so the original headers can always be restored exactly.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Protocol limits, enforced by both sides and listed in `docs/protocol.md`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 PROTOCOL_VERSION: Final = 2

@@ -1,7 +1,5 @@
 """The hash by which a partition's log knows a group member. A new leader has no other name for it."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 

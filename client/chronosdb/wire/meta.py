@@ -1,7 +1,5 @@
 """Encoding and decoding of event headers as a msgpack map."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

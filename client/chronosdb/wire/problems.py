@@ -4,8 +4,6 @@
 list.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from chronosdb.wire.messages import Problem

@@ -1,7 +1,5 @@
 """Replay resume tokens: a msgpack-encoded `Token`, opaque to applications."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

@@ -5,8 +5,6 @@ producer may choose any other partition. So every search by key or id starts at 
 but must be ready to ask the others.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections import defaultdict

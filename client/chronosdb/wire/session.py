@@ -5,8 +5,6 @@
 A client sends Hello first, and may send requests only after it receives Welcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from typing import Final

@@ -1,7 +1,5 @@
 """Batches of exactly one event, encoded and read without the fixed cost of handling columns."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from itertools import chain

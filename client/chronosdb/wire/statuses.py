@@ -5,8 +5,6 @@ everything that shows or counts jobs goes by that function and this table. A tes
 with the one in the manual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

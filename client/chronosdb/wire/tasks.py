@@ -1,7 +1,5 @@
 """A job's name, which is its event's header `task`, and its arguments as text."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Safe display of user-supplied text, and decoding of small text files."""
 
-from __future__ import annotations
-
 import codecs
 import unicodedata
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A misread time fires an event too early or never, so text that has two readings is rejected.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from typing import Final

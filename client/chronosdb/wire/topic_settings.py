@@ -4,8 +4,6 @@ Every Raft replica validates commands against the bounds, so those of a released
 CONTRIBUTING.md says how to add a setting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Final

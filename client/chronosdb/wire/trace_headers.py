@@ -1,7 +1,5 @@
 """The headers of W3C trace context. They differ between the attempts of one publish."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

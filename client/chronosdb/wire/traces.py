@@ -1,7 +1,5 @@
 """Describes an exception for a nack, within size limits. A long text loses its middle."""
 
-from __future__ import annotations
-
 import sysconfig
 from pathlib import Path
 from traceback import TracebackException, walk_tb

@@ -1,7 +1,5 @@
 """Parsing and formatting of durations and sizes such as `30s`, `7d` and `64KiB`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from fractions import Fraction

@@ -3,8 +3,6 @@
 That case is half of a surrogate pair in JSON, which msgspec's own message does not name.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import islice
 from typing import Final

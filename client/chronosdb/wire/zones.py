@@ -1,7 +1,5 @@
 """Parsing of time zones. Rules come from the `tzdata` package, so that all hosts agree."""
 
-from __future__ import annotations
-
 import datetime as dt
 import difflib
 import re

@@ -4,8 +4,6 @@ chronos topic create mails
 uvicorn asgi_app:app
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ gunicorn wsgi_app:app --workers 4    # also with --preload, --threads or -k geve
 chronos worker wsgi_app:worker
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from wsgiref.types import StartResponse, WSGIEnvironment

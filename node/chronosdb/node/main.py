@@ -4,8 +4,6 @@ Exit codes: 0 after a requested stop; 1 if the node failed to start or failed wh
 last line on standard error gives the reason); 2 for invalid configuration.
 """
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import logging

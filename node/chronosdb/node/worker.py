@@ -5,8 +5,6 @@ written to. The worker prints one line on standard output when it is ready, and 
 from its event loop.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -4,8 +4,6 @@
 `chronos_broker`, runs trio tests wholly in virtual time. docs/testing.md has examples.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -5,8 +5,6 @@ occurrence), runs all tasks until they block, and repeats. Each event therefore 
 millisecond, and time stops at least once an hour, for a retention check.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Wall clocks driven by trio's virtual time."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Callable
 from typing import final, override

@@ -1,7 +1,5 @@
 """Recording deliveries from the wire, independently of node and client state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import final

@@ -1,7 +1,5 @@
 """Lets the exception of a task or a handler fail a test, instead of only failing an attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -5,8 +5,6 @@ of this process, which `advance` shifts. No message does, so nothing can move th
 that was started in any other way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import sys

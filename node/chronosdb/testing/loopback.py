@@ -1,7 +1,5 @@
 """Connects the in-memory network of a node to real TCP sockets, on any operating system."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import final

@@ -5,8 +5,6 @@ disk, the key-value store and the network are in memory. Worker-thread jobs run 
 Random numbers are seeded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from typing import Any, Final, final

@@ -5,8 +5,6 @@ unsynced changes, or keeps a random part as a real machine might. As on Linux, a
 marks the dirty data clean: the next one succeeds, but the data exists only in the cache.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import TYPE_CHECKING, final

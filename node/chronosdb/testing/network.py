@@ -1,7 +1,5 @@
 """An in-memory network. Buffers are bounded, so a slow reader blocks `send_all`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import final
 

@@ -3,8 +3,6 @@
 Every pytest run loads this plugin, so it imports the broker only when a fixture is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final

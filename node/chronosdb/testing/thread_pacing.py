@@ -1,7 +1,5 @@
 """Keeps virtual time from racing ahead while real threads work for a test."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final, Protocol, final, override

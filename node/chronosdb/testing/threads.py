@@ -1,7 +1,5 @@
 """Simulated worker threads: blocking work runs on the event loop, in a reproducible order."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Errors of the metadata layer. An applied command reports failure in its `Result` instead."""
 
-from __future__ import annotations
-
 
 class RaftError(Exception):
     """Base of all errors of the metadata layer."""

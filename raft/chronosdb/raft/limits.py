@@ -4,8 +4,6 @@ Replicas with different limits would apply commands differently. Change a limit 
 the command schema.
 """
 
-from __future__ import annotations
-
 NAME_CHARS_MAX = 249
 TOPICS_MAX = 10_000
 PARTITIONS_PER_TOPIC_MAX = 1_024

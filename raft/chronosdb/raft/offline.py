@@ -1,7 +1,5 @@
 """Metadata access without a running replica, for backups and stopped nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Raft settings. Times are in seconds, as in PySyncObj."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from chronosdb.raft.limits import ENTRY_BYTES_MAX, RESULTS_PER_SESSION_MAX

@@ -4,8 +4,6 @@ PySyncObj may invoke a callback mid-operation, twice or never, and reapplies a c
 callback raises. Outcomes are therefore queued here and delivered after the library returns.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ runs on the owner's thread. Disk calls block, and a tick that commits costs one 
 owner takes them over with `defer_writes`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Decodes msgpack with memory in proportion to the input."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgpack

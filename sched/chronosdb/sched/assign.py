@@ -1,7 +1,5 @@
 """Balanced, sticky assignment of partitions to the members of an ordered group."""
 
-from __future__ import annotations
-
 from itertools import repeat
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Catch-up policies: which missed occurrences of a schedule are still published."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import Final, Literal, NamedTuple
 

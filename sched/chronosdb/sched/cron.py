@@ -6,8 +6,6 @@ Fields accept names (MON, JAN), lists, ranges, steps, `L` (last day), `LW` (last
 one of them begins with `*`, and otherwise either. `local_time.py` handles daylight saving changes.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterator
 from typing import Final

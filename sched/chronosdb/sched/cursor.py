@@ -10,8 +10,6 @@ least 1, so the encoding is unique. For example, settled positions {0..9, 12, 13
 02.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Errors for invalid external data. Programming errors fail an assertion instead."""
 
-from __future__ import annotations
-
 
 class SchedError(ValueError):
     """The base class of all `chronosdb.sched` errors."""

@@ -11,8 +11,6 @@ Once it is delivered, the queue remembers its key as its *owner*, so that a retr
 right key.
 """
 
-from __future__ import annotations
-
 import heapq
 import weakref
 from collections import OrderedDict

@@ -29,8 +29,6 @@ No call ends more than a few hundred leases. `expire` continues where it stopped
 of a consumer that is gone, and `next_event_ms` asks for that call at once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 

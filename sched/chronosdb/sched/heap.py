@@ -1,7 +1,5 @@
 """A min-heap of distinct items with cheap removal."""
 
-from __future__ import annotations
-
 import heapq
 
 

@@ -1,7 +1,5 @@
 """One moment on both of the clocks that deliveries depend on."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

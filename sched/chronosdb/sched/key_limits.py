@@ -15,8 +15,6 @@ lapse `PERMIT_MS` after the last delivery or claim, which bounds the time of suc
 All times here are on the monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Final, NamedTuple
 

@@ -6,8 +6,6 @@ A key's *line* lists only its first runs of consecutive positions. For the rest 
 reads.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from itertools import groupby

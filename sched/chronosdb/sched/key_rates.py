@@ -1,7 +1,5 @@
 """The rate of each key of a fair group. All times here are on the monotonic clock."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import OrderedDict

@@ -5,8 +5,6 @@ next event becomes the head once the previous one is durably settled, so a new l
 heads by reading keys from the group's cursor onwards.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import TYPE_CHECKING, Final
 

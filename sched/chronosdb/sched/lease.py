@@ -9,8 +9,6 @@ The expired leases are looked up once, when the deadline passes. All times here 
 clock.
 """
 
-from __future__ import annotations
-
 import sys
 from enum import IntEnum
 from operator import itemgetter

@@ -9,8 +9,6 @@ A timer is two native int64, `due_ms` and `key`: 16 bytes and no Python object. 
 are allocated, so an idle wheel takes almost no memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, TypeAlias

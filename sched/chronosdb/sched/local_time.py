@@ -4,8 +4,6 @@ A local time in the *gap*, when clocks go forward, has no instant. One in the *f
 back, has two. A policy resolves each case. Instants are integer milliseconds since the epoch.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import heapq
 from bisect import bisect_left

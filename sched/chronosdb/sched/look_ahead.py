@@ -4,8 +4,6 @@ Such a queue reads keys ahead of its deliveries, within a memory limit. Nothing 
 stored: a new leader reads them again from the group's cursor onwards.
 """
 
-from __future__ import annotations
-
 import hashlib
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Final

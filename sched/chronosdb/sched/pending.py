@@ -4,8 +4,6 @@ Encoding, version 1: the byte 1, zlib's CRC-32 of the bitmap as little-endian u3
 bitmap in its portable 64-bit format. The checksum protects the C decoder from corrupt input.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from array import array

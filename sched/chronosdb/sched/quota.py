@@ -9,8 +9,6 @@ After a change of leaders it does not know that, and waits for the former shares
 not wait once every leader has reported, in a `Census`, that it counts the leases of its partitions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ are due together are sorted only once, even if they are taken out in small batch
 timers is kept in a list instead, because each numpy call costs as much as several timers.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Final, TypeAlias
 

@@ -4,8 +4,6 @@ An *occurrence* is an instant that matches the rule, in milliseconds since the e
 depend only on the rule and the time zone data.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass

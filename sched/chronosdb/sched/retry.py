@@ -1,7 +1,5 @@
 """The retry policy for failed deliveries: backoff and the limit on attempts."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

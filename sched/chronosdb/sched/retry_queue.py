@@ -1,7 +1,5 @@
 """Failed deliveries that wait for their next attempt."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

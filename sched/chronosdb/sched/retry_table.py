@@ -5,8 +5,6 @@ in immutable pages of a few kilobytes. Copying the table is cheap, because the c
 pages.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left, bisect_right

@@ -4,8 +4,6 @@ Events are mostly delivered and acknowledged in order, so millions of sequence n
 a few runs. The cost of an operation depends on the number of runs it touches.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from itertools import islice, pairwise

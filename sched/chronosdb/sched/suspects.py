@@ -12,8 +12,6 @@ An isolated event that runs for much longer than it did before its crashes has n
 then only suspected again, so that a harmless long job does not take a whole worker for its length.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, NamedTuple
 

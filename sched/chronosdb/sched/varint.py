@@ -1,7 +1,5 @@
 """Unsigned integers below 2**63 in base 128, least significant group first (LEB128)."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Final
 
 from chronosdb.sched.errors import CorruptStateError

@@ -9,8 +9,6 @@ successive events touch, and a span is empty exactly if it has no event.
 From `end` on nothing is hidden, and a span is a plain run.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import TYPE_CHECKING, Final, final
 

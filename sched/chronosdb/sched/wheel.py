@@ -29,8 +29,6 @@ Timers at or before it wait in the ready queue until the caller's `now_ms` reach
 fires early after the clock steps back.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from typing import TYPE_CHECKING, Final

@@ -5,8 +5,6 @@ time. Nodes with the same tzdata release agree on local times; cluster status co
 releases.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from importlib.resources import files
 from typing import Final

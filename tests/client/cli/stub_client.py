@@ -1,7 +1,5 @@
 """A base class for stubs that implement only the client methods that a command calls."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import cast

@@ -1,7 +1,5 @@
 """`chronos group`, `chronos dlq` and `chronos topic delete` against a recording stub client."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import AsyncIterator

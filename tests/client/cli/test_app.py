@@ -1,7 +1,5 @@
 """Command lookup, and the exit behaviour of the `chronos` process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

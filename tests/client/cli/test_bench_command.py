@@ -1,7 +1,5 @@
 """`chronos bench`: its statistics, and the command against an in-process node."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import AsyncIterator, Callable

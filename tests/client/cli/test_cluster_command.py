@@ -1,7 +1,5 @@
 """`chronos cluster` against a recording stub client, and the files that `cluster init` writes."""
 
-from __future__ import annotations
-
 import json
 import stat
 from dataclasses import dataclass, field

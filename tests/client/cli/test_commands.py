@@ -1,7 +1,5 @@
 """The requests, output and exit codes of the basic commands, against a node."""
 
-from __future__ import annotations
-
 import io
 import re
 import sys

@@ -1,7 +1,5 @@
 """The mapping from exceptions to exit codes and messages."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

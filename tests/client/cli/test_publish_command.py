@@ -1,7 +1,5 @@
 """Bulk publishing with conflicting ids, against an in-process node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

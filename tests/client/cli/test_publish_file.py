@@ -1,7 +1,5 @@
 """`chronos publish --file` against a node."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """`chronos replay` against an in-process node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`chronos cluster init --secure` and `chronos cluster cert`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

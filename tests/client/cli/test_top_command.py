@@ -1,7 +1,5 @@
 """`chronos top` against a stub client."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field

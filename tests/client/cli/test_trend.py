@@ -1,7 +1,5 @@
 """The rates, quantiles and layout that `chronos top` derives from samples."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.client import NodeStats, TopicStats

@@ -1,7 +1,5 @@
 """Parsing and formatting of command-line values."""
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

@@ -1,7 +1,5 @@
 """Short ways to run a worker with one handler."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.client import Client, Event, Worker

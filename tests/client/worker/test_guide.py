@@ -1,7 +1,5 @@
 """The code in docs/workers.md."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.tidy.doc_runner import steps

@@ -1,7 +1,5 @@
 """The limit on all handlers of a worker together, and their priorities, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """docs/examples/recurring_timers.py, in virtual time."""
 
-from __future__ import annotations
-
 import datetime as dt
 import runpy
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """The threads of `def` handlers, and what they keep in asgiref's `Local`s."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import subprocess

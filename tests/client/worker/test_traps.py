@@ -1,7 +1,5 @@
 """A handler that would get a wrong value is warned of, and one that cannot go on joins again."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass
 

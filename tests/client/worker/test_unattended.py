@@ -1,7 +1,5 @@
 """A worker whose handlers hang, and middleware in threads and around timeouts."""
 
-from __future__ import annotations
-
 import threading
 from asyncio import CancelledError
 

@@ -1,7 +1,5 @@
 """The worker runtime against a real node in virtual time."""
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Unlike a timing, a count does not depend on the machine or its load. It includes
 not work done in C, such as hashing, copying and system calls.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from sys import monitoring
 from threading import get_ident

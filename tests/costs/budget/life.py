@@ -1,7 +1,5 @@
 """Count the whole life of single events among many partitions: publish, firing, delivery and ack."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """Run the hot paths against an in-process node and count their instructions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """The instruction count of each hot path stays within 20% of its budget."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

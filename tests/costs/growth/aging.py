@@ -4,8 +4,6 @@ Both have the same live data: a distant timer for each user, one postponed job a
 from the first day, and a schedule. The topics keep their whole history, as they do by default.
 """
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import nullcontext
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The parts of the calls that `tests/public/table.py` has for this harness."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 #: The key and name of five events, with the ids "mine0" to "mine4". The many alternate between "a" and "b".

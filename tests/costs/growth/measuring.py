@@ -1,7 +1,5 @@
 """Measure the phases of a row on a node in virtual time."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

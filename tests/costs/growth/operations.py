@@ -4,8 +4,6 @@ A row is a call and the state of the events that it meets; see `store`. Its name
 method of the client, or with "http." and the route's handler.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable
 
 from chronosdb.client import Event

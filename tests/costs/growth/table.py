@@ -4,8 +4,6 @@ A row is an async generator that yields the name of each phase after running it.
 constant amount of work per item. What precedes `yield SETUP` is not measured.
 """
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from functools import partial
 

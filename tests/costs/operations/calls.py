@@ -1,7 +1,5 @@
 """The parts of the calls that `tests/public/table.py` has for this harness."""
 
-from __future__ import annotations
-
 from functools import partial as p
 from itertools import islice
 

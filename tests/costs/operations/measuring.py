@@ -1,7 +1,5 @@
 """Measures the rows on a site of each shape."""
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 import time

@@ -4,8 +4,6 @@ The client and the node run in this process. The proxy holds responses back unti
 runs. The client has then sent all that it can without them, which makes one round trip.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import socket

@@ -1,7 +1,5 @@
 """Why a cost may grow, and why an operation has no row."""
 
-from __future__ import annotations
-
 
 def _named(names, value):
     return dict.fromkeys(names.split(), value)

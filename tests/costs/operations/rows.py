@@ -5,8 +5,6 @@ without one. The rows in `MANY` name as many events as the site's shape says. Th
 client and the HTTP API are in `tests/public/table.py`, and those of the integrations are here.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial as p
 

@@ -1,7 +1,5 @@
 """What an operation runs against: a node with data of some shape, and a client of each kind."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

@@ -1,7 +1,5 @@
 """The recorded tables, which are in the manual, and the rule that they must obey."""
 
-from __future__ import annotations
-
 from tests.costs.operations.meter import Cost
 from tests.costs.operations.rows import ROWS
 from tests.costs.operations.sites import PLAIN, SHAPES

@@ -1,7 +1,5 @@
 """Fuzz targets for event batches, headers, effects, and the columns in responses and acks."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Fuzz targets for the JSON files of a data directory and of a backup."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from random import Random

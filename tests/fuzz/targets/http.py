@@ -1,7 +1,5 @@
 """Fuzz targets for HTTP: requests, receipts, page cursors, and the headers of webhook requests."""
 
-from __future__ import annotations
-
 import json
 from base64 import urlsafe_b64encode
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Kafka requests and record batches."""
 
-from __future__ import annotations
-
 import struct
 from random import Random
 

@@ -1,7 +1,5 @@
 """Fuzz targets for log segments and their index files."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Fuzz targets for metadata commands, Raft messages and Raft files."""
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Iterator

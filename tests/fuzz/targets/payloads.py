@@ -1,7 +1,5 @@
 """Fuzz targets for payloads that another program wrote: typed JSON and Celery's messages."""
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import dataclass
 from typing import Annotated, Final

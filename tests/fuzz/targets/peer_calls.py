@@ -1,7 +1,5 @@
 """Fuzz targets for peer traffic after the handshake: RPCs and Raft messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator
 from itertools import count
 from random import Random

@@ -1,7 +1,5 @@
 """Fuzz targets for the peer port: both sides of the handshake, and authenticated frames."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -1,7 +1,5 @@
 """The body of every kind of log record. The first byte of an input chooses the kind."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Fuzz targets for user input: cron, schedules, grants, quantities, configuration and JSON lines."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import warnings

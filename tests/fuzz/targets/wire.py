@@ -1,7 +1,5 @@
 """Fuzz targets for the client protocol: frames, the handshake and all messages."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from itertools import pairwise

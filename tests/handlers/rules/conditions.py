@@ -1,7 +1,5 @@
 """What was going on at each time of a history, and what that excuses."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import cached_property
 from itertools import pairwise

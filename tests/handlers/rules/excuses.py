@@ -4,8 +4,6 @@ An *excuse* is a period in which the judge cannot tell whether an event could ha
 do not count as judged. A limit or a key is no excuse: the judge knows when those let an event start.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import lru_cache
 from math import inf

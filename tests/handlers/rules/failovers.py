@@ -5,8 +5,6 @@ of the group's consumers. No excuse reaches beyond `Conditions.unsettled`, so a 
 longer than that is still a finding.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Which calls a group's handlers may start, and must: I3 to I8, I19, I20, I24, I27 and I30."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import combinations, pairwise
 from math import inf

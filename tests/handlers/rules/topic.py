@@ -1,7 +1,5 @@
 """What the topic holds and reports, and when it must serve: I1, I5, I12, I13, I28, I31 to I35 and I42."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from math import inf

@@ -1,7 +1,5 @@
 """How long an event may wait, while it could run: I4, I26, I30, I33 and I34."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from functools import lru_cache

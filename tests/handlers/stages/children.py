@@ -1,7 +1,5 @@
 """Consumers and producers that are processes of their own: the programs in `programs/`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

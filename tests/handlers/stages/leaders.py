@@ -1,7 +1,5 @@
 """Notes who leads what in a simulated cluster. It starts no task, so it changes no seed's run."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import trio

@@ -1,7 +1,5 @@
 """Real machines on loopback, in real time. A seed fixes the program, but not its timing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A Redis server as Celery's broker. It syncs each write, as ChronosDB does."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import AsyncExitStack, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Real nodes on simulated machines, in virtual time. A seed always gives the same run."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from contextlib import asynccontextmanager, contextmanager, suppress

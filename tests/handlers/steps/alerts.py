@@ -1,7 +1,5 @@
 """Scrapes the machines while nothing serves. `rules.topic` evaluates the shipped alerts on that."""
 
-from __future__ import annotations
-
 from math import inf
 
 import trio

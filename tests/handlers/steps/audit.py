@@ -1,7 +1,5 @@
 """The step that asks for listings, counts and statistics, and waits for jobs. The rules judge the answers."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

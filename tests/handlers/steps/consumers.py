@@ -1,7 +1,5 @@
 """Steps that strike a consumer. `place` is its index in `Program.places`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

@@ -1,7 +1,5 @@
 """Steps that change stored events."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Steps that act on a group. `number` is its index in the program."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 

@@ -1,7 +1,5 @@
 """Steps that reshape the topic or the cluster, and backups."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from math import inf

@@ -1,7 +1,5 @@
 """Steps that strike a machine, with all of its workers. `number` is its index on the stage."""
 
-from __future__ import annotations
-
 import trio
 
 STEPS = ("restart", "kill", "stay_away", "freeze", "hang_disk", "wrong_clock", "busy_port")

@@ -1,7 +1,5 @@
 """Steps that publish jobs."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from itertools import groupby
 from math import inf

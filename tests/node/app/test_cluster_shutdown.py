@@ -1,7 +1,5 @@
 """Graceful shutdown of a clustered node."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """The node logs each important state change once."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -4,8 +4,6 @@ The seed determines publishes, acks, nacks, power failures, surviving writes, cl
 latency. Rerun one seed with `pytest -k 'scenarios and [17]'`; raise SEEDS to run more.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -1,7 +1,5 @@
 """Graceful shutdown completes accepted requests and releases all resources."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

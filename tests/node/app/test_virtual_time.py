@@ -1,7 +1,5 @@
 """Timer precision of a whole node under virtual time."""
 
-from __future__ import annotations
-
 import pytest
 from trio.testing import MockClock
 

@@ -1,7 +1,5 @@
 """The real client library against the real node, both under virtual time."""
 
-from __future__ import annotations
-
 import gc
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Creating, describing and deleting topics in a cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A standalone node opens each partition on first use."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Topic deletion on a standalone node, including races and crashes."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 

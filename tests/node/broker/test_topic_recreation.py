@@ -1,7 +1,5 @@
 """Clients with stale metadata for a topic that was recreated with another partition count."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import TypeAlias

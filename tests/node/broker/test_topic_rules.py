@@ -1,7 +1,5 @@
 """Validation and defaults of a new topic's replication settings."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

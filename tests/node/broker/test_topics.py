@@ -1,7 +1,5 @@
 """Topic creation on a standalone node."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.wire.errors import InvalidArgument

@@ -1,7 +1,5 @@
 """The demo's input: timestamp parsing, the made-up shop and time scaling."""
 
-from __future__ import annotations
-
 import datetime as dt
 import gzip
 from pathlib import Path

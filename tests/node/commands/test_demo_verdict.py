@@ -1,7 +1,5 @@
 """The demo's audit and report must detect every kind of guarantee violation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

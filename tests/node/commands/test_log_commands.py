@@ -1,7 +1,5 @@
 """`chronos log verify`, `dump` and `replay` on real files."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

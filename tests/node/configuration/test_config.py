@@ -1,7 +1,5 @@
 """Loading settings from flags, variables and files, and rejecting invalid ones."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

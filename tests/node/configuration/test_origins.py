@@ -1,7 +1,5 @@
 """Webhook URLs, origin patterns and the settings that list them."""
 
-from __future__ import annotations
-
 from ipaddress import ip_network
 
 import pytest

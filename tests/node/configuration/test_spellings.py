@@ -1,7 +1,5 @@
 """Settings as people type them and as editors save them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

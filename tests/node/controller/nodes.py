@@ -1,7 +1,5 @@
 """Test nodes with real heartbeats, metadata and controller, and fake replicas."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 

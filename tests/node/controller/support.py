@@ -1,7 +1,5 @@
 """Adding a node to an in-process cluster, and waiting until the cluster is healthy."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -1,7 +1,5 @@
 """Clock skew is confirmed after a delay, since the controller's own clock may have stepped."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

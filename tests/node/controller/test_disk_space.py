@@ -1,7 +1,5 @@
 """A node with a full disk yields leadership until it has space again."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.controller.disk_space import DiskSpaceMonitor

@@ -1,7 +1,5 @@
 """An elected leader always has every committed record."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

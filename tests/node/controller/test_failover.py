@@ -1,7 +1,5 @@
 """Failover and node leases when a node crashes, stalls, is isolated or restarts."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

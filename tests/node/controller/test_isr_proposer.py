@@ -1,7 +1,5 @@
 """ISR proposals are batched, and each completes only when its outcome is final."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """The heartbeat sender and the node lease, against a fake controller."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Forced removal of lost nodes, and of a live node by mistake."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Cluster status and administration on whole in-process nodes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Replicas and leaderships move safely as nodes are added, drained and removed."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Reassignment plans, executed on the real metadata state machine with simulated leaders."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

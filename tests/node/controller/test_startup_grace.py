@@ -1,7 +1,5 @@
 """Elections wait briefly for preferred leaders, but only while the cluster starts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import trio

@@ -1,7 +1,5 @@
 """Leadership avoids a replica that has the whole log but is still rebuilding its views."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

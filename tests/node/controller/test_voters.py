@@ -1,7 +1,5 @@
 """Voter changes and peer discovery while nodes are down or have moved."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Limits on cluster operations when the nodes are workers of one machine."""
 
-from __future__ import annotations
-
 import pytest
 from trio.testing import MockClock
 

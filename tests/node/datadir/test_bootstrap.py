@@ -1,7 +1,5 @@
 """Initialization of a data directory, and validation of the settings at later starts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The bootstrap record, the peer list, the cluster secret and peer addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.node.configuration.secret import check_secret

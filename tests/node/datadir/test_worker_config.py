@@ -1,7 +1,5 @@
 """The settings derived for each worker, and those that workers reject."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

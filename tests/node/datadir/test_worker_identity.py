@@ -1,7 +1,5 @@
 """Startup checks on a data directory shared by workers."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers that consume, fail, withdraw and erase events, and tell what became of them."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager, suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Dead letters whose source and target partitions are led by different nodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

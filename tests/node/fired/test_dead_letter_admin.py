@@ -1,7 +1,5 @@
 """Listing, inspecting, redriving and purging dead letters."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

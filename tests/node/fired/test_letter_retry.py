@@ -1,7 +1,5 @@
 """Retrying dead letters for the group that failed, and how a redrive differs."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 from types import SimpleNamespace

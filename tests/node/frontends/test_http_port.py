@@ -1,7 +1,5 @@
 """A misbehaving HTTP client affects only its own connection."""
 
-from __future__ import annotations
-
 import h2.connection
 import h2.events
 import pytest

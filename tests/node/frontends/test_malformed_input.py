@@ -1,7 +1,5 @@
 """Malformed input causes an error or a disconnect, and does not affect other clients."""
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 from random import Random

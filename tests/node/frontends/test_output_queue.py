@@ -1,7 +1,5 @@
 """Immediate and coalesced writes of a connection's queue."""
 
-from __future__ import annotations
-
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 

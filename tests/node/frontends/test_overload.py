@@ -1,7 +1,5 @@
 """Slow or flooding clients use bounded memory and do not delay other clients."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 from typing import final

@@ -1,7 +1,5 @@
 """Keyed events, limited groups and their workers."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import trio

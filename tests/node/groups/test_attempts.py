@@ -1,7 +1,5 @@
 """I19 with the real client and node: only an event that a handler was given uses an attempt."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager, suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Partition assignment when some members cannot reach some leaders."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Listing, describing, resetting and deleting groups through any node of a cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Delivery to groups whose partitions are led by several nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

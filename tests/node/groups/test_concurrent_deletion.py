@@ -1,7 +1,5 @@
 """Deletion and recreation of topics and groups during failovers and network partitions."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Stored group controls: creation, pausing and a group's own retry policy."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Groups, dead letters and schedules continue on the new leaders after a node fails."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

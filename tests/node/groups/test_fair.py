@@ -1,7 +1,5 @@
 """Fair groups: keys take turns, and one key may use all members."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Group administration on a standalone node, and the handling of stale deliveries."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 

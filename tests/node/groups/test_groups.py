@@ -1,7 +1,5 @@
 """Group modes, membership changes and start positions on a standalone node."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Keyed groups: keys run in parallel across members, and each key in order."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from itertools import groupby

@@ -1,7 +1,5 @@
 """A group's rate and concurrency limits, over all members, partitions and nodes."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Randomized test of 64 members that share a partition and nack, stall and disconnect."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A partition that is blocked by a missing replica must not hold up the rest of its node."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import trio

@@ -1,7 +1,5 @@
 """A leader that resumes after SIGSTOP, unaware that it has been replaced."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

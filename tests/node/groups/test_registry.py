@@ -1,7 +1,5 @@
 """The member registry: merging and expiry of the nodes' reports."""
 
-from __future__ import annotations
-
 from chronosdb.node.groups.registry import EXPIRY_S, GRACE_S, MemberRegistry
 from chronosdb.node.groups.reports import (
     AttachedMembers,

@@ -1,7 +1,5 @@
 """Growing a standalone node into a cluster while consumers keep running."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

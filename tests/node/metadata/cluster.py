@@ -1,7 +1,5 @@
 """An in-process cluster of real Metadata and Peers, on in-memory disks and network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Callers share barrier rounds, never pass too early, and survive each other's cancellation."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Metadata on several nodes: elections, forwarding, reads and membership changes."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Seeded metadata clusters under network partitions and power cuts, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Rendering of `/metrics` from synthetic readings."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Node and topic statistics."""
 
-from __future__ import annotations
-
 import pytest
 from trio.testing import MockClock
 

@@ -1,7 +1,5 @@
 """The timeline: exact counts by due time, recent lateness, and what each user may see."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import trio

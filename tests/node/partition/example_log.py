@@ -1,7 +1,5 @@
 """An example of a partition's log, for the tests of its format."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

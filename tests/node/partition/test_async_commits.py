@@ -1,7 +1,5 @@
 """With `async_fsync`, a commit needs no thread, unless a write might block."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

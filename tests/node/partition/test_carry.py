@@ -1,7 +1,5 @@
 """Packing events into CARRY records, and finding them again."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Wall-clock steps cause no early, repeated or stuck deliveries (I3, I17)."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.node.partition.support import HOUR_MS, restart

@@ -1,7 +1,5 @@
 """Small publishes of one write group become one record; nothing else about them changes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The guarantees hold after a power cut or error at every disk call of a busy scenario."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """A message id is stored only once within the dedup window (I5)."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

@@ -1,7 +1,5 @@
 """Ids are deleted from the views after the dedup window, in bounded batches."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import numpy as np

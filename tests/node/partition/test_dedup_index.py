@@ -1,7 +1,5 @@
 """The dedup index agrees with a dict through merges, expiry, crashes and the upgrade."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

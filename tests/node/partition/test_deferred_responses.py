@@ -1,7 +1,5 @@
 """Publishes that wait for all replicas."""
 
-from __future__ import annotations
-
 from chronosdb.wire.errors import Timeout
 from tests.node.replication.cluster import publish_to_all, world
 

@@ -1,7 +1,5 @@
 """The path from publish to ack on a healthy node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A failing disk stops the node (I15); a full disk sheds publishes."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from itertools import count

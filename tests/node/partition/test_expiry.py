@@ -1,7 +1,5 @@
 """Expired events are settled for each group instead of being delivered."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.wire import EventBatch, Row

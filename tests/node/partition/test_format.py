@@ -1,7 +1,5 @@
 """The examples and tables of node/FORMAT.md match what the code writes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

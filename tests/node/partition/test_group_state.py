@@ -1,7 +1,5 @@
 """A group's durable progress in a partition."""
 
-from __future__ import annotations
-
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import GroupSnapshot, RetryRow
 from chronosdb.node.partition.views.groups import GroupState

@@ -1,7 +1,5 @@
 """Histogram counts, and the disk monitor's log messages."""
 
-from __future__ import annotations
-
 import logging
 from itertools import pairwise
 

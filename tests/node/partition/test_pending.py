@@ -1,7 +1,5 @@
 """Listing, counting, cancelling and rescheduling pending events."""
 
-from __future__ import annotations
-
 from array import array
 from random import Random
 

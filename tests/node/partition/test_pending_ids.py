@@ -1,7 +1,5 @@
 """A pending event keeps its id beyond the dedup window (I5)."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

@@ -1,7 +1,5 @@
 """With `fsync = "periodic"`, a power cut loses at most the last interval."""
 
-from __future__ import annotations
-
 from chronosdb.wal import DiskFull, Log
 from tests.node.partition.support import HOUR_MS
 from tests.support.in_process import START_MS, Broker, topic_broker

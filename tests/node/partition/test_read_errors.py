@@ -1,7 +1,5 @@
 """A disk read error fails only the request that needed the data."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The record cache finds records by offset and stays within its size limit."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """After a restart or power cut, a node's state matches its log exactly (I1, I13)."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

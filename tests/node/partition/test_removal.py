@@ -1,7 +1,5 @@
 """An interrupted removal leaves a partition's log either complete or absent."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import count
 from pathlib import Path

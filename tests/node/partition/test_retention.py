@@ -1,7 +1,5 @@
 """Retention deletes old segments and keeps pending events, in virtual time with tiny segments."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -4,8 +4,6 @@ Afterwards, the loaded views, the rebuilt views and the acknowledged writes must
 I7, I13).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import count
 from random import Random

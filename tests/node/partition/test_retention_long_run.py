@@ -1,7 +1,5 @@
 """Retention over long periods: stalled passes, repeated carrying and slow id expiry."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.node.partition.views import dedup_expiry

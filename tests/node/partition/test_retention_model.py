@@ -1,7 +1,5 @@
 """Retention keeps the log small and every guarantee intact over a year of traffic."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

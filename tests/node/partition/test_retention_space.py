@@ -1,7 +1,5 @@
 """Retention when the disk or a segment is too small for the events to carry."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

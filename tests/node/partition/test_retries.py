@@ -1,7 +1,5 @@
 """Retry timing, attempt counts and dead-lettering of failed deliveries."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.wire import Row

@@ -1,7 +1,5 @@
 """PartitionState matches a dictionary model across checkpoints and crashes (I1, I8, I13)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import count
 

@@ -1,7 +1,5 @@
 """A coarser `tick` needs fewer fsyncs. Events fire less than a tick late, and never early (I3)."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.in_process import START_MS, topic_broker

@@ -1,7 +1,5 @@
 """The stored encoding of timers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

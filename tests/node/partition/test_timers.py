@@ -1,7 +1,5 @@
 """A partition's timers during checkpoints, and when the wheel holds only some of them."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Timers with a small wheel match a dictionary model: each fires once, on time and in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The topic limits `max_delay_ms` and `max_pending`."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.wire import messages as m

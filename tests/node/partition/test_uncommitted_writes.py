@@ -1,7 +1,5 @@
 """Uncommitted writes are invisible, and work that waits for them is not lost."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

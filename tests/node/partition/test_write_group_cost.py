@@ -1,7 +1,5 @@
 """The CPU cost of deciding a write group, which blocks the event loop."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

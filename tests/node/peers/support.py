@@ -1,7 +1,5 @@
 """A node that has only its connections to peers."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.peers.frames import Channel

@@ -1,7 +1,5 @@
 """Peer connections over an in-memory network."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

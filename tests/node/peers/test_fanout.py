@@ -1,7 +1,5 @@
 """Fanout's handling of malformed responses and failing handlers."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import msgspec

@@ -1,7 +1,5 @@
 """Peer frame splitting, size limits and authentication."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

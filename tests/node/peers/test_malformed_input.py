@@ -1,7 +1,5 @@
 """Malformed input on a real peer port: memory stays bounded and valid peers can connect."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import tracemalloc

@@ -1,7 +1,5 @@
 """Peer RPC: responses, connection loss and limits."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import cast

@@ -1,7 +1,5 @@
 """The supervisor's HTTP endpoints, with healthy and failed workers."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import memory_stream_pair

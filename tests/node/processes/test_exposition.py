@@ -1,7 +1,5 @@
 """Merging of the workers' metrics pages."""
 
-from __future__ import annotations
-
 from prometheus_client.parser import text_string_to_metric_families
 
 from chronosdb.node.processes.exposition import merged

@@ -1,7 +1,5 @@
 """Real machines with workers: clusters of them, and conversions between the kinds of node."""
 
-from __future__ import annotations
-
 import shutil
 from random import Random
 

@@ -1,7 +1,5 @@
 """Real supervisor and worker processes: routing, crashes and changes of the worker count."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

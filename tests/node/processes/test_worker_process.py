@@ -1,7 +1,5 @@
 """Supervision of one worker, with quick scripts standing in for the node."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Followers serve the same replay as the leader, and a replay survives their failures (I12)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import asynccontextmanager
 

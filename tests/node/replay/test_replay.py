@@ -1,7 +1,5 @@
 """Replay on a real node: flow control, ranges, tokens and errors."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

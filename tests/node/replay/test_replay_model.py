@@ -1,7 +1,5 @@
 """Model-based tests: every replay order returns each event exactly once (I12)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

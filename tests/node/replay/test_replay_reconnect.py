@@ -1,7 +1,5 @@
 """A replay resumes after connection failures without gaps or duplicates."""
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager
 from typing import final
 

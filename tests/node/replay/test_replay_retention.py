@@ -1,7 +1,5 @@
 """Replay of a log whose oldest segments are deleted before or during the replay."""
 
-from __future__ import annotations
-
 from typing import final
 
 import pytest

@@ -1,7 +1,5 @@
 """The state and latest due time of replayed events."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosdb.testing import Broker

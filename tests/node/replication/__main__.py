@@ -1,7 +1,5 @@
 """Runs seeded fault scenarios against a replicated partition."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

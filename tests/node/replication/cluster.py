@@ -3,8 +3,6 @@
 The metadata is a plain dictionary, and the test acts as the controller by calling `elect`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import AsyncIterator, Iterator, Sequence

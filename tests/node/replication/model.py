@@ -6,8 +6,6 @@ disabled to show that it is needed. Nodes may share machines, and some may run 0
 only nodes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

@@ -4,8 +4,6 @@ Replicas must always agree on committed records (I10, I11). After the faults hea
 must hold each acknowledged event exactly once (I1).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A follower that has missed many small write groups takes them in a few commits."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

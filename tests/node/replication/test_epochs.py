@@ -1,7 +1,5 @@
 """Epoch histories find the same common prefix as a record-by-record comparison."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The follower role: appends, fencing, retention and lost files."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 from unittest.mock import ANY
 

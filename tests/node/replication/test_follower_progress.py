@@ -1,7 +1,5 @@
 """FollowerProgress when the leader's epoch ends before a send."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import cast
 

@@ -1,7 +1,5 @@
 """A follower on a full disk frees space by applying its leader's retention."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Quorum rules, and how replicas leave and join the ISR."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from hypothesis import given

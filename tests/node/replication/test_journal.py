@@ -1,7 +1,5 @@
 """A follower's journal never brings back records that the replica has discarded."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.partition.removal import remove_partition

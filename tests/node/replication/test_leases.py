@@ -1,7 +1,5 @@
 """A leader that loses its node lease, transfers leadership, or has a full disk."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

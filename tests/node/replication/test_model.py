@@ -1,7 +1,5 @@
 """The replication model never loses a committed record, unless a safety rule is disabled."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -1,7 +1,5 @@
 """Replicas whose logs start at different LSNs, because each trims at its own pace."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

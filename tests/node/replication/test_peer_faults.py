@@ -1,7 +1,5 @@
 """A leader whose path to its followers fails in part, or who only seems to have crashed."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

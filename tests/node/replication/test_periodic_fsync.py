@@ -1,7 +1,5 @@
 """With periodic fsync, a power cut of all nodes loses at most the last interval."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A few seeded fault scenarios; `python -m tests.node.replication` runs more."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.node.replication.scenarios import run

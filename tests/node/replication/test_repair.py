@@ -1,7 +1,5 @@
 """Corrupt records are repaired from other replicas, or the log is quarantined."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """A replicated partition: publishing, failover and competing leaders."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """A replica that is reassigned away and back starts empty, even if a node misses the change."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.partition.writing.proposals import Placement

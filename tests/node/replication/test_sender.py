@@ -1,7 +1,5 @@
 """The sender's backoff and its behaviour on busy or slow links."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Replicas with different segment sizes, as during a rolling change of `segment_bytes`."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Of two in-sync followers, one gets its records later, unless a commit depends on it."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.partition.partition import Partition

@@ -1,7 +1,5 @@
 """A connected pair of streams."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Clock readings and wakeups under drift (I3, I17)."""
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

@@ -1,7 +1,5 @@
 """The node's log formats."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Receiving through the shared poller, on real sockets."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked

@@ -1,7 +1,5 @@
 """TCP streams: non-blocking sends, end of stream and errors."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

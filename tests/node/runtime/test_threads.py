@@ -1,7 +1,5 @@
 """The thread pool: results, errors, cancellation and cleanup."""
 
-from __future__ import annotations
-
 import gc
 import threading
 import weakref

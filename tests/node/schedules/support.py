@@ -1,7 +1,5 @@
 """Following a schedule's occurrences on a cluster."""
 
-from __future__ import annotations
-
 from chronosdb.wire import messages as m
 from tests.support.cluster_consumer import ClusterConsumer, attached
 from tests.support.in_cluster import Cluster, Node

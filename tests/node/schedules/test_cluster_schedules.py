@@ -1,7 +1,5 @@
 """Recurring schedules in a cluster: managed through any node, run by the Raft leader."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Expiry, overlap and triggering of a schedule's runs."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import trio

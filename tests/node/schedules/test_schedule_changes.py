@@ -1,7 +1,5 @@
 """Pausing, replacing, deleting, listing, previewing and validating schedules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Each occurrence becomes exactly one event, across crashes, downtime and clock steps."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -4,8 +4,6 @@ The fired occurrences are compared with a reference that reads a wall clock ever
 (`tests/support/wall_clock_reference.py`).
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from itertools import product
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """A node with TLS, under virtual time. OpenSSL itself checks dates against the real clock."""
 
-from __future__ import annotations
-
 import shutil
 import ssl
 import time

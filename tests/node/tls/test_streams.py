@@ -1,7 +1,5 @@
 """The TLS streams on real sockets, against trio's own TLS client."""
 
-from __future__ import annotations
-
 import ssl
 import sys
 from contextlib import asynccontextmanager, suppress

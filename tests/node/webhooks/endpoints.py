@@ -1,7 +1,5 @@
 """A model of the endpoints that webhooks meet: a server, a gateway in front of it, and a fault."""
 
-from __future__ import annotations
-
 import itertools
 from contextlib import nullcontext, suppress
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The command line: `python -m tests.process.load --nodes 3 --faults kill,pause --minutes 5`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shlex

@@ -1,7 +1,5 @@
 """Progress output and the temporary directory of a load."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every fault of the load. Each function injects its fault once, then ends it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

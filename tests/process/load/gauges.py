@@ -1,7 +1,5 @@
 """The memory and disk usage of the nodes under load."""
 
-from __future__ import annotations
-
 import os
 import statistics
 from contextlib import suppress

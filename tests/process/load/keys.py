@@ -1,7 +1,5 @@
 """The clients and the endpoint of `tests.proof.keys`, for a load on real processes."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from contextlib import suppress

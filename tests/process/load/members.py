@@ -1,7 +1,5 @@
 """The consumers of the load: a steady, an ordered and a shared group."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

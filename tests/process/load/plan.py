@@ -1,7 +1,5 @@
 """The parameters and the result of a load."""
 
-from __future__ import annotations
-
 import statistics
 from dataclasses import dataclass
 from typing import Final

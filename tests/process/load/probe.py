@@ -1,7 +1,5 @@
 """A client that measures how long each fault makes publishing unavailable."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Final
 

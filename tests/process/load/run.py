@@ -1,7 +1,5 @@
 """One run: start the nodes, load them under faults, drain the groups and check the history."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The nodes that faults act on, and the disk, network and clock of a standalone node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Short runs of the load. `make torture`, `mixed` and `cluster-load` run longer ones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

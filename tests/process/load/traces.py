@@ -4,8 +4,6 @@ A new leader starts serving once its log is committed up to some LSN. That LSN i
 that no later leader may fall below.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from datetime import datetime

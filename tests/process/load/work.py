@@ -1,7 +1,5 @@
 """The load's clients that publish, change and replay events."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

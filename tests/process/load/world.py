@@ -1,7 +1,5 @@
 """State shared by the tasks of a load: node addresses, history, recent events and counters."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable

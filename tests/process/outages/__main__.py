@@ -1,7 +1,5 @@
 """Let every kind of consumer meet every kind of outage, on real processes."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

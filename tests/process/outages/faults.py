@@ -1,7 +1,5 @@
 """The faults, and what each permits. All but the total outages hit n1, which clients try first."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final, NamedTuple

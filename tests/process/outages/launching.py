@@ -1,7 +1,5 @@
 """Runs the applications in `programs` as processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """TCP proxies between the clients and a node, as a sidecar or a load balancer is."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

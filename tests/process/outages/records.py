@@ -1,7 +1,5 @@
 """The files in which the applications note what they have done, with one line for each fact."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Three nodes behind proxies, and one consumer of each kind."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import AsyncIterator, Sequence

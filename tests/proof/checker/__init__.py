@@ -3,8 +3,6 @@
 The checker shares no code with the node. Log records are decoded beforehand, by the dump.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tests.proof.checker.attempts import check_attempts

@@ -1,7 +1,5 @@
 """I19: only an event given to a handler uses attempts, and one that kills workers fails alone."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final
 

@@ -5,8 +5,6 @@ client saw before the request, and no record requested or timestamped after the 
 are identified by their line numbers in the dump.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

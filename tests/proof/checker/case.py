@@ -1,7 +1,5 @@
 """The input to every invariant check: the history tables and the dumped logs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

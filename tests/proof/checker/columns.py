@@ -1,7 +1,5 @@
 """Integer tables that are built by row and read as numpy columns, at 8 bytes per cell."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """I24: a paused group is sent nothing, a limited one keeps its limits, and fair keys take turns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise

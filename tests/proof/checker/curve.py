@@ -1,7 +1,5 @@
 """The number of pending events over the history of a log."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.columns import Int64s

@@ -1,7 +1,5 @@
 """I5: within the dedup window, an id stores one event and repeats are reported as duplicates."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

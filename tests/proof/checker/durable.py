@@ -1,7 +1,5 @@
 """I1: acknowledged operations stay in the log."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case, Named

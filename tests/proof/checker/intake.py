@@ -1,7 +1,5 @@
 """Load history lines into tables, joining each call with its result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 

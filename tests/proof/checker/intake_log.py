@@ -1,7 +1,5 @@
 """Load the lines of a dumped log into tables."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Load replica dumps and replica state traces into tables."""
 
-from __future__ import annotations
-
 from tests.proof.checker.tables import Observation, Tables
 
 

@@ -1,7 +1,5 @@
 """I6 for keyed groups: an event is sent only after the earlier events of its key are settled."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

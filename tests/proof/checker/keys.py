@@ -1,7 +1,5 @@
 """Erasure (I25), compaction (I12) and webhooks (I2, I4), as `tests/proof/keys.py` records them."""
 
-from __future__ import annotations
-
 from tests.proof.checker.case import Case
 from tests.proof.checker.tables import Observation
 from tests.proof.checker.verdict import Verdict

@@ -1,7 +1,5 @@
 """I16: every call returns, and publishing resumes soon after faults end. I17: clock steps."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

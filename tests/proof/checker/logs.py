@@ -1,7 +1,5 @@
 """Reconstruct the history of each offset, position and group from a partition's log."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final

@@ -3,8 +3,6 @@
 Checks that compare replicas are in replicas.py.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

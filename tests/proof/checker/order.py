@@ -1,7 +1,5 @@
 """I6: offsets and positions have no gaps, and appends and first deliveries are in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """I2: only published events are stored or delivered, and their content is unchanged."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

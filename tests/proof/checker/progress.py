@@ -1,7 +1,5 @@
 """I7: a cursor never moves back or passes an unsettled position. I8: acks are durable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

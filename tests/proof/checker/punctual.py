@@ -1,7 +1,5 @@
 """I3: no event is early. I4: due events are delivered, and promptly while there are no faults."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

@@ -1,7 +1,5 @@
 """Recurring schedules: each occurrence matches a schedule (I2), and none is skipped (I4)."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

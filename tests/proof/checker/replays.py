@@ -1,7 +1,5 @@
 """I12: a replay returns exactly the committed events in its range, once each and in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@
 - I11: the high watermark never decreases.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

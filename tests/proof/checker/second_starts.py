@@ -3,8 +3,6 @@
 I41: a node or the consumer has logged a reason that fits a cause.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import product

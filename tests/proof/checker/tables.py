@@ -1,7 +1,5 @@
 """The in-memory form of a history: one table per kind of operation or record."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any, Final
 

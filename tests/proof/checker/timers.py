@@ -1,7 +1,5 @@
 """I13: an event is pending until it fires or is cancelled, and all responses reflect that."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case, Named

@@ -3,8 +3,6 @@
 Every effect of a recorded transaction must have a message id that no other transaction uses.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

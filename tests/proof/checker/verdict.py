@@ -1,7 +1,5 @@
 """The checker's result: the coverage and violations of each invariant."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

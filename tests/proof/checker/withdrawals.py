@@ -1,7 +1,5 @@
 """I4's exception: only events that a client named are withdrawn, and no handler starts them."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from tests.proof.checker.case import Case

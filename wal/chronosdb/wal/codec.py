@@ -1,7 +1,5 @@
 """Record encoding (FORMAT.md): a 64-byte little-endian header followed by the body."""
 
-from __future__ import annotations
-
 import struct
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Reading and validating raw record bytes for replication between logs."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import TYPE_CHECKING
 

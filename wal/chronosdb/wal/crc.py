@@ -4,8 +4,6 @@ crcmod is the reference. google-crc32c is at least 20 times faster, and is used 
 reference on the test vectors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from importlib import import_module
 from typing import Protocol

@@ -4,8 +4,6 @@
 OSError. The log stops writing after a failed write.
 """
 
-from __future__ import annotations
-
 import errno
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Protocol

@@ -1,7 +1,5 @@
 """Errors raised by logs, disks and the key-value stores derived from logs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """Stop writing after the first I/O error, because a retry could report success for lost data."""
 
-from __future__ import annotations
-
 from chronosdb.wal.errors import DiskFull, LogFailed
 
 

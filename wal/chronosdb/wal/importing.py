@@ -3,8 +3,6 @@
 Unlike `Log.copy`, an import is not crash-safe: discard the directory unless `import_log` returns.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import chain
 from typing import TYPE_CHECKING

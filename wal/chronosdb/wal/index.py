@@ -4,8 +4,6 @@ One record is indexed every few KiB, at 32 bytes per entry. The index of a finis
 in a file next to it. If that file is missing or invalid, the index is rebuilt from the records.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from bisect import bisect_left, bisect_right

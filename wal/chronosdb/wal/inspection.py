@@ -5,8 +5,6 @@ checked; its records are verified when read. The last segment is scanned in full
 treats the part that its sidecar covers as sealed, so that its cost does not grow with the segment.
 """
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing
 from dataclasses import dataclass

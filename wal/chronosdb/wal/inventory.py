@@ -6,8 +6,6 @@ those bounds is removed, so files that reappear after a crash are known to be le
 whole log is being replaced (a reset), all its segments are left over.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ a copy of some records with their place in a segment file. The logs get the same
 large writes, and the journal's older segments are then deleted. See FORMAT.md.
 """
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, final

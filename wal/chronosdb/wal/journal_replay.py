@@ -1,7 +1,5 @@
 """Reading the commit journal after a crash, and writing its entries to their logs."""
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing
 from dataclasses import dataclass, field

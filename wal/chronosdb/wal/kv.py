@@ -4,8 +4,6 @@ A view records how much of the log it has applied, and can be rebuilt from the l
 loss it must hold a prefix of its writes, because a gap would go unnoticed.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:

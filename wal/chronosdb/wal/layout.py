@@ -1,7 +1,5 @@
 """Building and parsing the file names in a data directory."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A KeyValue store on LevelDB. No other module imports plyvel."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

@@ -9,8 +9,6 @@ and the next write, `sync` or `write_back` moves them to the file. Staging may g
 thread is in `write_back` or `allocate_ahead`.
 """
 
-from __future__ import annotations
-
 import errno
 from contextlib import suppress
 from functools import partial

@@ -6,8 +6,6 @@ OutOfRange. A lookup that fails during a truncation is retried on the new snapsh
 write files, and share only two thread-safe caches. An evicted file closes after its last read.
 """
 
-from __future__ import annotations
-
 import weakref
 from bisect import bisect_right
 from contextlib import suppress

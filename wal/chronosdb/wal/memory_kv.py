@@ -1,7 +1,5 @@
 """An in-memory KeyValue store for tests, simulation and embedded nodes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import TYPE_CHECKING, final
 

@@ -1,7 +1,5 @@
 """Log settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 # Direct disk access is banned outside this module.
 # ruff: noqa: TID251
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import mmap

@@ -6,8 +6,6 @@ replaced with zeros. Readers see the bytes of the plain file, so only this modul
 A packed file is never changed. Whatever has to write to a segment calls `unpack` first.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import struct

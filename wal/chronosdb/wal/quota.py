@@ -1,7 +1,5 @@
 """Limits on disk space besides a volume's bytes: inodes, and quotas on Linux; see quotactl(2)."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import logging

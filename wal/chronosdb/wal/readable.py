@@ -1,7 +1,5 @@
 """The read-only interface of a log, safe to use while another thread writes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout

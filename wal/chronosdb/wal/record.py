@@ -4,8 +4,6 @@ Each record begins where the previous one ends. Bytes and events are numbered wi
 timestamps never decrease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ acknowledged and is truncated. An invalid record is corruption instead if it is 
 durable, either from the caller or from the `synced_lsn` of a later record.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """Validating replacements for corrupt records and writing them in place."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

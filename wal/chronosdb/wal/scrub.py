@@ -4,8 +4,6 @@ Reads bypass the page cache: a cached page would hide a bad sector, and caching 
 evict the pages that deliveries need.
 """
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 from itertools import islice

@@ -4,8 +4,6 @@ A block is bad if reading it fails with EIO twice in a row while its file is sti
 errors (too many open files, a missing device) say nothing about the data and propagate.
 """
 
-from __future__ import annotations
-
 import errno
 from typing import TYPE_CHECKING
 

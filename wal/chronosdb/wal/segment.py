@@ -4,8 +4,6 @@ The header stores the LSN, event offset, delivery position and time at which the
 empty segment thus still gives the next offset, and adjacent segments can be cross-checked.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

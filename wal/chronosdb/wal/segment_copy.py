@@ -4,8 +4,6 @@ Every record keeps its LSN, so the sidecar stays valid, and replicas agree on po
 whether or not they have made the same change. The copy replaces the segment by one rename.
 """
 
-from __future__ import annotations
-
 import errno
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final, TypeAlias, final

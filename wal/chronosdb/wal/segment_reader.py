@@ -4,8 +4,6 @@ Every record stores its own LSN. Recovery and verification find the next valid r
 for an LSN field that matches its position.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

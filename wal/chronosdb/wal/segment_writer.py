@@ -1,7 +1,5 @@
 """Appending to the active segment, with preallocation."""
 
-from __future__ import annotations
-
 import errno
 import sys
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Index files stored next to each segment ("sidecars"). A scan of the segment rebuilds them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout

@@ -5,8 +5,6 @@ contradict the marker are ignored, and the next writable open finishes the work.
 durably removed before new records are written.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout

@@ -1,7 +1,5 @@
 """Read-only verification of every byte of a log."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Immutable snapshots of a log's segments, published by the writer for readers."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Administration of users, roles and grants."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """Cluster administration: membership, replica placement and upgrades."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

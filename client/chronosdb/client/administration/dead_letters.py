@@ -4,8 +4,6 @@ A redrive republishes the event, then marks the dead letter as handled. The new 
 derived from the dead letter, so repeating an interrupted redrive creates no duplicates.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

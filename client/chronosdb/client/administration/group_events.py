@@ -1,7 +1,5 @@
 """Listing a group's running, retrying and failed jobs, and making retries due."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 from uuid import UUID

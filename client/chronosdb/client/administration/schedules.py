@@ -1,7 +1,5 @@
 """Recurring schedules, which publish events by cron expression or at a fixed interval."""
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import warnings

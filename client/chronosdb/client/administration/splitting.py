@@ -1,7 +1,5 @@
 """Splitting a topic's partitions, and waiting for that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Validation of a schedule's timing without a node, as in a test or a build."""
 
-from __future__ import annotations
-
 import datetime as dt
 import warnings
 from typing import Final

@@ -1,7 +1,5 @@
 """Administration of webhooks: groups whose member is an HTTP endpoint."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Mapping
 from dataclasses import dataclass, field

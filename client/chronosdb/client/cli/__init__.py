@@ -4,8 +4,6 @@ Each error is one line on stderr. `exits.Exit` lists the exit codes. `App`, `Gro
 `pass_app` give a plug-in command the shared options and output.
 """
 
-from __future__ import annotations
-
 from chronosdb.client.cli.app import main
 from chronosdb.client.cli.context import App, Group, pass_app
 

@@ -1,7 +1,5 @@
 """The `chronos` entry point: command lookup, dispatch and error reporting."""
 
-from __future__ import annotations
-
 import os
 import sys
 import warnings

@@ -1,7 +1,5 @@
 """`chronos auth`: manage users, roles and grants."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

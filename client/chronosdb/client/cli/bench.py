@@ -3,8 +3,6 @@
 The benchmark publishes to a temporary topic and consumes it through the public client.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Statistics for `chronos bench`. This module performs no I/O and reads no clock."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

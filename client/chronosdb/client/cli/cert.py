@@ -1,7 +1,5 @@
 """`chronos cluster cert`: issue and renew certificates."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

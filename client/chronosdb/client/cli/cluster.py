@@ -1,7 +1,5 @@
 """`chronos cluster`: set up and inspect a cluster, change its nodes and reassign replicas."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

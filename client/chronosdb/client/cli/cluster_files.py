@@ -1,7 +1,5 @@
 """Generation of the node configuration files and the shared secret for a new cluster."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

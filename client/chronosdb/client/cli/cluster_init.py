@@ -1,7 +1,5 @@
 """`chronos cluster init`: write the files of a new cluster or standalone node."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """The files of a cluster's certificate authority, certificates and secrets."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

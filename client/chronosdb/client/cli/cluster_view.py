@@ -1,7 +1,5 @@
 """The output of `chronos cluster status`: nodes, problems and a topic's replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

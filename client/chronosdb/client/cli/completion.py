@@ -1,7 +1,5 @@
 """`chronos completion`: tab completion of commands, options, topics, groups and schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final, TypeAlias, override

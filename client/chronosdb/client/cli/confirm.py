@@ -1,7 +1,5 @@
 """Confirmation prompts for destructive commands."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """`chronos consume`: print events as they are delivered, then ack them."""
 
-from __future__ import annotations
-
 from typing import Any, Final, TypeAlias
 
 import anyio

@@ -1,7 +1,5 @@
 """State shared by all commands: global options, the connection and the output."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager

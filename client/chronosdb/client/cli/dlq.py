@@ -1,7 +1,5 @@
 """`chronos dlq`: inspect, retry, redrive and purge dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

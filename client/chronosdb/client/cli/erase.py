@@ -1,7 +1,5 @@
 """`chronos erase`: erase a key's events, and show when their bytes have left the disks."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any, Final

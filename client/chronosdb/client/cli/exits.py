@@ -1,7 +1,5 @@
 """Exit codes, and the mapping from exceptions to error messages with remedies."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`chronos get`: look up an event by its id, or wait for its job's end."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import Any

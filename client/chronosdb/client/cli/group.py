@@ -1,7 +1,5 @@
 """`chronos group`: create, inspect, control, reset and delete consumer groups."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """`chronos group events` and `chronos group retry`: a group's unfinished and failed jobs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import click

@@ -1,7 +1,5 @@
 """A full-screen terminal table that is redrawn in place."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final

@@ -1,7 +1,5 @@
 """Text and JSON for what became of an event in a group."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Command output: text, tables, progress bars and JSON lines."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence

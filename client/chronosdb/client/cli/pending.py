@@ -1,7 +1,5 @@
 """`chronos pending`: list, count, cancel, restore and reschedule events that have not fired."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

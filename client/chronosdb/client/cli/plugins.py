@@ -1,7 +1,5 @@
 """Lazy loading of plug-in commands, which keeps the client independent of the node package."""
 
-from __future__ import annotations
-
 from importlib.metadata import EntryPoint, EntryPoints, entry_points
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """`chronos publish`: publish one event from arguments, or many from a file."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

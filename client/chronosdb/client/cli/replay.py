@@ -1,7 +1,5 @@
 """`chronos replay`: print stored events by offset, or by publish, due, fire or cancel time."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """`chronos schedule`: manage recurring events."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, Final

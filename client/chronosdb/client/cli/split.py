@@ -1,7 +1,5 @@
 """`chronos topic split`."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The `--tz` option, and the parsers of the time options that it applies to."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import Final
 

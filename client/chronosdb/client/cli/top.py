@@ -1,7 +1,5 @@
 """`chronos top`: a live view of upcoming events, lateness, lag and throughput."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any, Final

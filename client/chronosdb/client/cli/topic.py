@@ -1,7 +1,5 @@
 """`chronos topic`: create, update, split, list, show, delete."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from typing import Any, Final, TypeAlias

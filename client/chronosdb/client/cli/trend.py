@@ -1,7 +1,5 @@
 """Rates, recent lateness and sparklines, derived from successive samples of node statistics."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`chronos cluster upgrade`: follow a rolling upgrade and finalize it."""
 
-from __future__ import annotations
-
 import click
 
 from chronosdb.client.cli.confirm import confirm, yes_option

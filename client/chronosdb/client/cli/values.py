@@ -1,7 +1,5 @@
 """Parsing and formatting of times, payloads, keys and headers for the command line."""
 
-from __future__ import annotations
-
 import base64
 import math
 import os

@@ -1,7 +1,5 @@
 """`chronos webhook`: send a group's events to an HTTP endpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The values of --header and --secret-file. No error quotes them, because they are secret."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Detection of applications that have stopped consuming."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -4,8 +4,6 @@ Acks that are waiting to be sent are combined into one request per partition. Gr
 which let the node send more events, are combined too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Acks that the application does not wait for. They are retried until the subscription ends."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Callable

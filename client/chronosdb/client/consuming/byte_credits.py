@@ -4,8 +4,6 @@ The window keeps the responses to pings, acks and a handler's own calls from wai
 buffer of deliveries (guarantee I42).
 """
 
-from __future__ import annotations
-
 
 class ByteCredits:
     """One subscription's bytes on one node, which may send `first` of them without a grant.

@@ -1,7 +1,5 @@
 """A batch of events received in one Deliver message, and which of them still await an ack."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

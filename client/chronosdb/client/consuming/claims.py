@@ -4,8 +4,6 @@ An event needs a claim if it may have crashed a consumer, if its key has a rate 
 lease may have ended before the client read the delivery. See `permits.py` for an exception.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import anyio

@@ -4,8 +4,6 @@ A merged request is one larger transaction. If the node refuses it, each transac
 by itself, so that one lost lease or stuck target does not fail the others.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ bounds the client's buffer. Credits are split evenly between the nodes. If there
 than nodes, the nodes take turns.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.wire.errors import ProtocolError

@@ -1,7 +1,5 @@
 """Deliveries and delivery batches, as the application receives them."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate

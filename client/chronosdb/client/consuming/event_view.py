@@ -1,7 +1,5 @@
 """Read-only access to one event of a received batch. Fields are decoded when first read."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 import msgspec

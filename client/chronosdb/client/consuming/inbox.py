@@ -1,7 +1,5 @@
 """The bounded buffer of events received from nodes and not yet taken by the application."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque

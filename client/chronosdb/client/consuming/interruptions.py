@@ -5,8 +5,6 @@ exception, so we hold the event until the application shows which it was. If it 
 the event is nacked. If it ends its subscription, the event is released.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """How a consumer makes room for an event that is suspected of crashing processes, and runs alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

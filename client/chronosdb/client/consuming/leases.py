@@ -6,8 +6,6 @@ more after the application takes them. Inside `with event:`, renewals continue u
 runtime. A fast consumer acks before any renewal is needed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A node that is down, or has just taken over, cannot know these jobs.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Iterable

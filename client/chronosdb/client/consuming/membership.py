@@ -5,8 +5,6 @@ stopped consuming. Acks, nacks and deadline extensions go to the current leader.
 4, only an ack is valid on another connection than the one that delivered the event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """An estimate of a node's wall clock, which tells when events expire and how old messages are."""
 
-from __future__ import annotations
-
 import math
 
 

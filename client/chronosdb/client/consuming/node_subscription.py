@@ -1,7 +1,5 @@
 """A member's subscription on one node, restored after each reconnect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The exceptions with which a handler decides what happens to its event, and the nack for each."""
 
-from __future__ import annotations
-
 from traceback import format_exception_only
 from typing import NamedTuple
 

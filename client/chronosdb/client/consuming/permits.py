@@ -5,8 +5,6 @@ hears of it. Permits are valid only shortly after a message from the partition, 
 knows how late a silent consumer can have used them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from functools import partial

@@ -3,8 +3,6 @@
 A field is decoded for all events at once, which is four times faster than event by event.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from chronosdb.wire import EventBatch

@@ -4,8 +4,6 @@ A leader that has lost its majority refuses requests, but keeps its leases. A wo
 last for hours, and the event would wait that long if its release were dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple

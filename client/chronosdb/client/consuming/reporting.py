@@ -1,7 +1,5 @@
 """Tells the nodes how one subscription's attempts have ended, and when they ran."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 

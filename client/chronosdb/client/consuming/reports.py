@@ -1,7 +1,5 @@
 """Sends reports of how attempts have ended, in the background. They outlast their subscriptions."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Literal, NamedTuple, TypeAlias

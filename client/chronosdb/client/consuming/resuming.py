@@ -6,8 +6,6 @@ gives up the events that it has not started. If a running event is delivered aga
 handler continues under the new lease.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager

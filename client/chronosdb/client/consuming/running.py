@@ -4,8 +4,6 @@ A node stores neither, so both are repeated every few seconds. That also informs
 jobs outlast their subscription, but not the application's last reference to their deliveries.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final

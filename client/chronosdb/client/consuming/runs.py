@@ -3,8 +3,6 @@
 Each run of consecutive integers is stored as one half-open (start, stop) range.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """What a subscription's deliveries ask of the nodes: claims, acks, nacks and extensions."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence

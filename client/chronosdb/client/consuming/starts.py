@@ -8,8 +8,6 @@ messages it has read are long out of date (guarantee I30).
 A node's events are numbered from 0 in the order of their arrival.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The iterator of deliveries that `Client.consume` yields."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial

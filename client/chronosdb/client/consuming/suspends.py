@@ -6,8 +6,6 @@ before the suspend, which holds for all that arrive until the node has answered 
 the wall clock looks the same, and costs only those claims.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

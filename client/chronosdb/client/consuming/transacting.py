@@ -1,7 +1,5 @@
 """Transactions that acknowledge deliveries."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A subscription's limit on the deliveries of one node; see `windows.py`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

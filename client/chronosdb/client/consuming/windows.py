@@ -5,8 +5,6 @@ topics and nodes. So a worker in long jobs sets a *window* on each node; see `wi
 While it is busy the window is closed, and events wait in the node for whichever worker is free first.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from typing import Final

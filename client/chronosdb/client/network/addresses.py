@@ -1,7 +1,5 @@
 """Parsing of node addresses such as "host", "host:9000" and "[::1]:9000"."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final, NamedTuple

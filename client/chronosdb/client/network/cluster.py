@@ -5,8 +5,6 @@ stale, the client refreshes it and retries within the same deadline. A standalon
 requests, with no leader tracking.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress

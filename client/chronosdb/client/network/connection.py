@@ -4,8 +4,6 @@ Only `run` performs I/O, unless the socket is lent to other threads; see `loan`.
 is lost, all requests in flight fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

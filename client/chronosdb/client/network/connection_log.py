@@ -1,7 +1,5 @@
 """Logging of lost and regained connections."""
 
-from __future__ import annotations
-
 import anyio
 
 from chronosdb.client.network.connection import Connection

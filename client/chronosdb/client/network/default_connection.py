@@ -1,7 +1,5 @@
 """The client's default connection, which goes to any reachable node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import anyio

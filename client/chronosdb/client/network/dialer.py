@@ -1,7 +1,5 @@
 """Opening of connections, including the handshake."""
 
-from __future__ import annotations
-
 import math
 import ssl
 from collections import deque

@@ -4,8 +4,6 @@ A node writes a message at once, so the pauses between its parts show the link's
 not the link is busy otherwise.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

@@ -4,8 +4,6 @@ One writer sends the queued frames together. A burst of small requests therefore
 call, and a cancelled caller cannot leave a partial frame on the stream.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """The future that holds a request's response."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import anyio

@@ -1,7 +1,5 @@
 """The configured and discovered addresses of the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from chronosdb.client.network.addresses import MAX_ADDRESSES, Address, parse_addresses

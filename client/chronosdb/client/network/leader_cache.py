@@ -1,7 +1,5 @@
 """The client's cache of partition leaders."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ any other case it ends the loan and leaves its request to the loop, as if the lo
 No lock is taken, so that a signal handler can interrupt a borrower anywhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

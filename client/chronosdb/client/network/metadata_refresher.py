@@ -1,7 +1,5 @@
 """Refreshing of partition leaders. Concurrent refreshes of a topic share one request."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from typing import Final

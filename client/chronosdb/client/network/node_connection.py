@@ -1,7 +1,5 @@
 """An on-demand connection to one node of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

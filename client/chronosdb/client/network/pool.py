@@ -4,8 +4,6 @@ One default connection goes to any reachable node. In a cluster, connections to 
 opened on demand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ Every retryable error is retried, because all requests are idempotent. For examp
 deduplicated by message id, and acking an event twice has no further effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice

@@ -5,8 +5,6 @@ address that has worked or was given, whose node relays it if necessary. An adve
 lead to a stranger, so nothing that is heard there ends the attempt.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The identity of the data that a client works with."""
 
-from __future__ import annotations
-
 import logging
 
 from chronosdb.wire import messages as m

@@ -1,7 +1,5 @@
 """TLS for the client's connections."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ request restarts the timeouts of those that began with it or later. Nothing that
 does, so a request that the node never answers still times out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf

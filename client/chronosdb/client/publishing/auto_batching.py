@@ -5,8 +5,6 @@ response arrives or a short timeout passes. A slow or rejected request is retrie
 task. Batching matters because each request costs about as much as twenty events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, cast

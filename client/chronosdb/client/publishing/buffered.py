@@ -7,8 +7,6 @@ The partitions share a window of bytes in flight, and `send` waits while the buf
 The bytes of a *stalled* partition do not count there, so that an outage does not stop the application.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

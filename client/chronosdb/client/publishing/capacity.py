@@ -1,7 +1,5 @@
 """The limits on a buffered publisher's events and bytes, which other threads can also use."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Protocol
 

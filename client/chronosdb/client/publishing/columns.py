@@ -1,7 +1,5 @@
 """Conversion of events to the columnar form (one list per field) used in publish requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, cast
 

@@ -5,8 +5,6 @@ the client closes. If that is too late, they are reported as a warning when a ha
 collected.
 """
 
-from __future__ import annotations
-
 import warnings
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The conditions of a replacement, which the node checks as part of the publish."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The publish hook, through which instrumentation sees every publish and adds headers to it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager

@@ -4,8 +4,6 @@ An id is 32 hex digits: 48 bits of epoch ms, then 80 random bits, much like UUID
 creation order, so inserts go to the end of the node's id index.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from chronosdb.client.runtime.seams import Seams

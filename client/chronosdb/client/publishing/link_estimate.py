@@ -1,7 +1,5 @@
 """Measures how quickly the nodes confirm a buffered publisher's bytes."""
 
-from __future__ import annotations
-
 from math import exp
 from typing import Final
 

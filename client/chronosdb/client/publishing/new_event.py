@@ -1,7 +1,5 @@
 """Construction of an `Event` from the arguments of `publish`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

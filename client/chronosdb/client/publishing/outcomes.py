@@ -1,7 +1,5 @@
 """Per-event outcomes of a batch, so that one rejected event does not fail the others."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 

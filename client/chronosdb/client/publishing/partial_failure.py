@@ -1,7 +1,5 @@
 """The error of a `publish_many` call, which may have stored some of its events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

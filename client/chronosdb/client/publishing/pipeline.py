@@ -6,8 +6,6 @@ a batch stays the oldest until each of its events has an outcome. A node that la
 gets one request at a time.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field

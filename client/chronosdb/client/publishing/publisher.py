@@ -1,7 +1,5 @@
 """Publishing of many events: groups them by partition and pipelines the publish requests."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -7,8 +7,6 @@ queued on the connection. No request is held back, so sharing adds no latency.
 Only the first attempt is shared. Each batch gets the response that it would have got alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial

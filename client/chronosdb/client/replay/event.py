@@ -1,7 +1,5 @@
 """The events that `Client.replay` returns, and the received batches that hold them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from chronosdb.client.consuming.event_view import EventView

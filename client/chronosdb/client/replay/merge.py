@@ -1,7 +1,5 @@
 """Merging of per-partition replay streams in time order, with ties broken by partition number."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Validation of replay arguments."""
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The iterator that `Client.replay` returns."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress

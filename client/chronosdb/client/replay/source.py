@@ -1,7 +1,5 @@
 """The replay stream of one partition, resumed automatically after a failure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The iterator that `Client.tail` yields."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable

@@ -8,8 +8,6 @@ their values: a dict, or in later versions an object with `data` and `thread_id`
 If a trial shows that this has changed, each call creates its own caches.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys

@@ -4,8 +4,6 @@ anyio's stream yields on every call and pauses the socket between reads, which a
 iterations and system calls to each request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

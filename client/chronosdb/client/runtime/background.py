@@ -1,7 +1,5 @@
 """Background tasks whose lifetime is tied to an `async with` block."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Capped exponential backoff with jitter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Doing the same in many partitions at once, so that their round trips overlap."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 

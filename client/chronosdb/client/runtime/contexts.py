@@ -1,7 +1,5 @@
 """Running a coroutine with its own context variables, at a fraction of the cost of a task."""
 
-from __future__ import annotations
-
 import gc
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping

@@ -4,8 +4,6 @@ The client stores failures as `Failed` messages, so a lost connection is handled
 response, and each waiter raises its own exception object.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

@@ -4,8 +4,6 @@ A client cannot tell a frozen node from a busy one. An extra try may get past th
 burdens the second. So it waits for longer than answers have lately taken, and draws on a budget.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable
 from functools import lru_cache

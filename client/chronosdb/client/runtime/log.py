@@ -1,7 +1,5 @@
 """The client's loggers. The first is silent until the application configures logging."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -3,8 +3,6 @@
 That happens when a container runtime stalls, for example.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import select

@@ -9,8 +9,6 @@ somebody else. But glibc says the same in an outage, if another source follows `
 nsswitch.conf. So a caller that can recognize its server may go on using them for a while.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import os

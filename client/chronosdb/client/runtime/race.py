@@ -1,7 +1,5 @@
 """Concurrent attempts to open a connection, of which the first to succeed counts."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 

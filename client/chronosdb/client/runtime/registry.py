@@ -1,7 +1,5 @@
 """Lists of callbacks that apply to the whole process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ Tests inject their own `Seams` and stream factory. Sleeps and deadlines use the 
 which tests can make virtual.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -1,7 +1,5 @@
 """A reusable broadcast notification."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import anyio

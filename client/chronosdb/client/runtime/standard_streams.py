@@ -1,7 +1,5 @@
 """Support for running with closed standard streams, as in `chronos … 2>&-`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A flag through which signal handlers and other threads wake a task."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The client's use of threads, with and without gevent's monkey patching."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -3,8 +3,6 @@
 It is the machine's own clock, corrected if that differs from a node's by more than the node allows.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -14,8 +14,6 @@ A background thread runs the async client, so heartbeats, reconnects and deliver
 your code blocks. The client, its subscriptions and its deliveries are thread-safe.
 """
 
-from __future__ import annotations
-
 from chronosdb.client.sync.client import SyncClient, connect, for_threads
 from chronosdb.client.sync.consuming import SyncBatch, SyncDelivery, SyncSubscription
 from chronosdb.client.sync.tail import SyncTail

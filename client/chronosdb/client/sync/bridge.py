@@ -1,7 +1,5 @@
 """Blocking access to coroutines, async context managers and async iterators."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,

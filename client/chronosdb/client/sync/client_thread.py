@@ -1,7 +1,5 @@
 """The background thread that runs an async client for the blocking client."""
 
-from __future__ import annotations
-
 import atexit
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The blocking versions of subscriptions, deliveries and batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial

@@ -5,8 +5,6 @@ publishes of many threads. Afterwards the loop lends the connection out, if noth
 it. See `network.loan`.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from chronosdb.client.client import Client

@@ -4,8 +4,6 @@ anyio's `BlockingPortal` makes two round trips between the threads for each call
 one, and takes no lock, so that signal handlers and finalizers can use it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

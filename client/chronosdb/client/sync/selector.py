@@ -7,8 +7,6 @@ that a thread starts or wakes afterwards runs in a later turn, so each thread's 
 No lock is taken, so that a signal handler can interrupt a thread anywhere.
 """
 
-from __future__ import annotations
-
 import selectors
 from collections import deque
 from collections.abc import Callable

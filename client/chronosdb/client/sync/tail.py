@@ -1,7 +1,5 @@
 """The blocking version of `Tail`."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from chronosdb.client.replay.event import ReplayedEvent

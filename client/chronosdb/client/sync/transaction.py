@@ -1,7 +1,5 @@
 """The blocking version of a transaction block."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial

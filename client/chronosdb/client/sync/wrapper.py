@@ -1,7 +1,5 @@
 """Blocking wrappers that keep an async method's signature, docstring and errors."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial, wraps
 from typing import Concatenate

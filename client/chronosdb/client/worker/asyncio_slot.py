@@ -1,7 +1,5 @@
 """A slot whose calls are cancelled like plain asyncio tasks, and the task that it runs in (I37)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """A cancel scope that cancels as asyncio does: once, so that the code inside can clean up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from itertools import takewhile

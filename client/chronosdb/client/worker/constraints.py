@@ -4,8 +4,6 @@ This is for types that pydantic cannot decode itself, such as a Struct with a `P
 type is walked once, to build a *check*: a function that validates one decoded value.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import warnings

@@ -1,7 +1,5 @@
 """The loop that calls one handler for each event and then acks, retries or dead-letters it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress

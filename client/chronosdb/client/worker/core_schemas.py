@@ -6,8 +6,6 @@ its parent's, and `val_json_bytes` would decode a `Base64Bytes` twice. So we bui
 from a changed copy of the core schema, which is pydantic's description of a type as nested dicts.
 """
 
-from __future__ import annotations
-
 import sys
 from base64 import b64decode
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ pydantic cannot handle such a type, as with a Struct, msgspec decodes it and pyd
 then applied to the result.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import Callable

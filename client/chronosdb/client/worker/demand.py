@@ -6,8 +6,6 @@ next moments. Each turn goes to one handler that has events, in the order in whi
 When calls end quickly again, the nodes' estimate is good enough, and saves the messages.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """The table that decides what becomes of a call's event (I37)."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """A registered handler, and the middleware around its calls."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial

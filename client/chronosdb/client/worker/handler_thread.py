@@ -1,7 +1,5 @@
 """The threads that run `def` handlers."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Iterator, Sequence

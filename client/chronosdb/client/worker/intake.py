@@ -1,7 +1,5 @@
 """The distribution of a subscription's events to a handler's tasks, at a limited rate."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable
 from typing import Final, Self

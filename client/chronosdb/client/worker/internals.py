@@ -3,8 +3,6 @@
 A version bound does not cover these names, and a tight one would collide with applications' own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Signal handlers that stop workers, on POSIX and on Windows."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The arguments of a handler, chosen by the annotations of its parameters."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import suppress

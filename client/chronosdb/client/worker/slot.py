@@ -1,7 +1,5 @@
 """One of a handler's concurrent calls: its middleware, its thread and its timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -4,8 +4,6 @@ A silent node may be frozen, and callers rely on the client's timeout then. So b
 node that says that it is busy, or that still answers pings, is waited for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """One run of a worker: joining the groups, consuming and draining."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

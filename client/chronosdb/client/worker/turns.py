@@ -9,8 +9,6 @@ attempt and can move to an idle member. A slow handler has no buffer, and asks i
 when a turn becomes free (`demand.py`). The lanes behind it wait for the answer.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from itertools import count
 from typing import Final, Self

@@ -1,7 +1,5 @@
 """Takes the type of a handler's parameter apart, to see which library knows each part."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The public `Worker` API."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import sys

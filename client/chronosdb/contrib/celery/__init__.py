@@ -15,8 +15,6 @@ that sends it. The package uses these terms:
   *offline*: it must work without a node (`diversion`).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final

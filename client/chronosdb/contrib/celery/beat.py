@@ -6,8 +6,6 @@ takes over. The transaction's id is derived from the entry and the time, so the 
 one of them even if both processes are alive.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 from contextlib import suppress

@@ -10,8 +10,6 @@ All of these except claims are stored as pending events that are due 400 days af
 change. They are forgotten then.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

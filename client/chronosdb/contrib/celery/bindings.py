@@ -4,8 +4,6 @@ Each binding is an event that stays pending. Removing the binding cancels it. Th
 in the same topic announce new bands of priorities, and batches of revocations.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from contextlib import suppress

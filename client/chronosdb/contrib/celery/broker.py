@@ -1,7 +1,5 @@
 """What the kombu connections of one process share: the client, and the routing of messages."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping, Sequence

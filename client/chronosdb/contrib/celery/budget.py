@@ -5,8 +5,6 @@ own, so that an urgent one has its next messages ready. A feed whose messages ar
 gets twice as many as were just taken, so that its consumer never waits for the network.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 #: A feed's speed is what was taken in this period and the one before.

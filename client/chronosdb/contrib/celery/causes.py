@@ -3,8 +3,6 @@
 A child process sends only the frames of `Retry` itself. Those of its cause are in the traceback's text.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

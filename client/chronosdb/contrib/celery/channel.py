@@ -1,7 +1,5 @@
 """The AMQP operations that kombu expects of a channel."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

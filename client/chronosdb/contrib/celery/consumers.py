@@ -1,7 +1,5 @@
 """A channel's consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 

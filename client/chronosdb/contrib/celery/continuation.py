@@ -8,8 +8,6 @@ A retry or a replacement has the running task's id, or leads to a task that has 
 like any task that the running one sends itself, so `name_continuations` gives it an id beforehand.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Diverting the tasks that a block of code sends, so that they commit with something else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -4,8 +4,6 @@ Celery acks a task without `acks_late` before it runs. We also wait for the node
 ack, so that the task never starts twice; see `starts`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A kombu message as the payload of an event: JSON, so that the dashboard can show it."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 from contextlib import suppress

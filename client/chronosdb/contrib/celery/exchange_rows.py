@@ -4,8 +4,6 @@ The relay routes such a row later. The row's `Route` adds what only the sender k
 that are not stored yet, and how it would choose and create the topic of each queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

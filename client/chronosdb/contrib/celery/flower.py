@@ -3,8 +3,6 @@
 Flower knows only RabbitMQ and Redis, and has no way to register another broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Any release may change these, so a worker checks them when it starts. This modul
 inside its functions, because kombu works without it and producers do not load the worker.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """One channel's subscriptions to stored queues, and the messages that it has not acked yet."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable

@@ -5,8 +5,6 @@ listens tails that topic once, and matches the messages against its own bindings
 reply queue adds nothing to the cluster's metadata.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

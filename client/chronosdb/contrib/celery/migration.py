@@ -1,7 +1,5 @@
 """Lets `celery migrate` move delayed tasks: ours that are not due yet, and those of RabbitMQ."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

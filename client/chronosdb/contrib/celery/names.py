@@ -1,7 +1,5 @@
 """The topics that stand for queues and exchanges, and the queues that need none."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@ Celery sends its heartbeats from the event loop, and would retry them there with
 that an application sends inside `through_outbox` are sent from such a thread too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The times of a Celery schedule, computed so that all beat processes agree on them."""
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 from collections.abc import Callable

@@ -5,8 +5,6 @@ through methods of the task's `Request`. So we wrap those, and note the ending o
 A late ack then carries it. After an early one, it is reported by itself. The first ending counts.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Priorities: each band of them is a topic, and a consumer empties the most urgent band first."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final

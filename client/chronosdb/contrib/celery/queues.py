@@ -1,7 +1,5 @@
 """Stored queues: a topic for each band of priorities, each with one shared or fair group."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from contextlib import suppress

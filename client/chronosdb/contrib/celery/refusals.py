@@ -1,7 +1,5 @@
 """Says why a Celery worker has refused a message."""
 
-from __future__ import annotations
-
 from traceback import format_exception
 
 from chronosdb.client import error_trace

@@ -9,8 +9,6 @@ chain's later step, or one whose event has another id. So each revocation is als
 *note* to a topic that the workers read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial

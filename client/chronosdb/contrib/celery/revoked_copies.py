@@ -1,7 +1,5 @@
 """Replaces the revoked tasks that wait in one topic with marked copies; see `revocation.py`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial

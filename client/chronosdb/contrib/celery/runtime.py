@@ -1,7 +1,5 @@
 """The transport's clock, randomness, threads and sockets. They cooperate with gevent's patches."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import socket

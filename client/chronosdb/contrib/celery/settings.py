@@ -1,7 +1,5 @@
 """The broker URL, and the Celery settings that complete it."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Iterable, Mapping

@@ -11,8 +11,6 @@ such a task back after its receipt. For the count of crashes (I19), it starts at
 its strategy gives work to the pool.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial

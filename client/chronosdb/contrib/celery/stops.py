@@ -7,8 +7,6 @@ event, and the process that sends its retry first asks the node about that event
 Only a task with `acks_late` can be stopped. The event of any other has ended before the task starts.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 

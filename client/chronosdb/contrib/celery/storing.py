@@ -9,8 +9,6 @@ takes its second id or its send id.
 way, or the node is too old for that, does `store` look at the ids one by one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The creation of topics on first use. A topic that exists keeps its settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final

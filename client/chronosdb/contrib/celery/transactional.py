@@ -1,7 +1,5 @@
 """Celery tasks that commit with a SQL transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial

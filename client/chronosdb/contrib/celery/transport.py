@@ -1,7 +1,5 @@
 """The kombu transport: a connection's channels, and the wait for their messages."""
 
-from __future__ import annotations
-
 import math
 import os
 from importlib.metadata import PackageNotFoundError, version

@@ -1,7 +1,5 @@
 """Keeps a consuming process informed of new bands of priorities and of revocations."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import ExitStack

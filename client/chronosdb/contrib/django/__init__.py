@@ -4,8 +4,6 @@ INSTALLED_APPS += ["chronosdb.contrib.django"]
 TASKS = {"default": {"BACKEND": "chronosdb.contrib.django.ChronosBackend"}}
 """
 
-from __future__ import annotations
-
 from chronosdb.contrib.django.backend import ChronosBackend
 from chronosdb.contrib.django.current import current_event
 

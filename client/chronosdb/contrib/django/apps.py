@@ -1,7 +1,5 @@
 """The Django application, which has `migrate` create the outbox table where it is used."""
 
-from __future__ import annotations
-
 from typing import Any, override
 
 from django.apps import AppConfig

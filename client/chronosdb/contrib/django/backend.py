@@ -1,7 +1,5 @@
 """`ChronosBackend`: enqueueing tasks and reading their results."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence

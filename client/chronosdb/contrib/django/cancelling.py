@@ -4,8 +4,6 @@ Such a task runs on an event loop of its own, below a thread of the worker. The 
 a thread, so its middleware passes the cancellation on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

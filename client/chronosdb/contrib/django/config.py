@@ -1,7 +1,5 @@
 """The OPTIONS of a back end."""
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 import re

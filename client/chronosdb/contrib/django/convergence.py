@@ -6,8 +6,6 @@ it, and the release that started last decides its definition. So two releases th
 during a deployment never undo each other's changes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Gives a running task its event, so that it can ask whether it is to stop."""
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The option `wait_for_databases`: a task waits, without using an attempt, while one is down."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future

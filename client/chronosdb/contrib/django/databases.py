@@ -1,7 +1,5 @@
 """The project's SQL connections, as the back end and its worker use them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final

@@ -3,8 +3,6 @@
 They have the same design, but separate classes and signals. A project may have both.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from contextlib import suppress

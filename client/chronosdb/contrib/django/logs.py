@@ -1,7 +1,5 @@
 """A worker's default logging, and the failures that a project's logging would hide."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

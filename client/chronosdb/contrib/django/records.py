@@ -1,7 +1,5 @@
 """A `TaskResult` as JSON: the payload of a task's event, and of each later state of its result."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import traceback

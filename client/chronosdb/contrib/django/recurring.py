@@ -1,7 +1,5 @@
 """Recurring tasks: the option `schedules`, as schedules of the cluster."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator, Mapping

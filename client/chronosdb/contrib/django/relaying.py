@@ -1,7 +1,5 @@
 """The outbox relay of a Django worker: its SQL connections and its clients."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The handler that runs a task in a worker's thread and stores its result."""
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A supervisor such as systemd signals all of a service's processes. Python has no
 to start a child, and a task can report a child's end with any exception. So this asks the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """What a task tells OpenTelemetry and Sentry, whose middleware sees only the worker's handler."""
 
-from __future__ import annotations
-
 import sys
 
 

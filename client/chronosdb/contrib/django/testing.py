@@ -1,7 +1,5 @@
 """Runs a test's tasks in the test's own thread and SQL transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import copy_context

@@ -1,7 +1,5 @@
 """The topics of a back end: three for each queue, by priority, and one for results."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """OpenTelemetry spans for publishes and handlers: call `instrument()` once at start."""
 
-from __future__ import annotations
-
 from chronosdb.contrib.otel.tracing import instrument, uninstrument
 
 __all__ = ["instrument", "uninstrument"]

@@ -3,8 +3,6 @@
 OpenTelemetry's messaging conventions are not stable yet, so its own constants are private.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 SYSTEM: Final = "messaging.system"

@@ -1,7 +1,5 @@
 """The publish hook and the worker middleware that make spans."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final

@@ -7,8 +7,6 @@
 Each call is one INSERT, and needs no node. `chronos outbox run` relays the committed rows.
 """
 
-from __future__ import annotations
-
 from chronosdb.contrib.outbox.calls import cancel, create_table, publish, reschedule
 
 __all__ = ["cancel", "create_table", "publish", "reschedule"]

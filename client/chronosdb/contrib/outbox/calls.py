@@ -1,7 +1,5 @@
 """The functions that an application calls inside its SQL transaction."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from chronosdb.client import InvalidArgument, check_reuse, prepare_event

@@ -4,8 +4,6 @@ Their writer could not see which event ids are in use. So the relay looks them u
 task's id, and replaces or cancels the tasks that it supersedes.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`chronos outbox`, a plug-in of the command line."""
 
-from __future__ import annotations
-
 import logging
 import signal
 from collections.abc import Iterator

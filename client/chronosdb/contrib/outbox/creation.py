@@ -1,7 +1,5 @@
 """The header that asks the relay to create a row's topic, for writers that reach no node."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A time limit for each SQL statement, which holds even if the server or a proxy is silent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace

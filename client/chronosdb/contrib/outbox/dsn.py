@@ -1,7 +1,5 @@
 """The connections that `chronos outbox` opens itself."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

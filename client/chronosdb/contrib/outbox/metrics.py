@@ -1,7 +1,5 @@
 """The Prometheus metrics of a relay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from socketserver import BaseServer
 

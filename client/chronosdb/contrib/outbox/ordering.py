@@ -4,8 +4,6 @@ A later row that supersedes the parked ones, such as a cancel, goes ahead and ma
 So a bad row cannot block its own correction. Any other later row is parked behind them.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple

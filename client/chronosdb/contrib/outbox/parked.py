@@ -1,7 +1,5 @@
 """An index of parked rows by message id, which the table lacks. It takes 16 bytes for each row."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import deque

@@ -15,8 +15,6 @@ waits. A row can appear below the floor in three ways, and each lowers the floor
 The floors are only in memory, so that relays of any version can share a table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias

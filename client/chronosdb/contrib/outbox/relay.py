@@ -6,8 +6,6 @@ the repeat. An id derived from the rows would not do. A SQL transaction that com
 with lower numbers, and the node would ignore those too. See `table` for the states of a row.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The relay's monotonic clock, its threads, and its access to a SQL connection's socket."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

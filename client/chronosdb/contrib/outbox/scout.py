@@ -4,8 +4,6 @@ On a primary that has been retired, the table just looks empty. But PostgreSQL c
 connection limits only at login, so a relay that gave up its connection might get no other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final

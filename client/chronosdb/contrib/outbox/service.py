@@ -1,7 +1,5 @@
 """Keeps a relay running, for both `chronos outbox run` and Django's `chronos_worker`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Final

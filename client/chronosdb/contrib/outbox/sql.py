@@ -3,8 +3,6 @@
 Connections are recognized by their attributes, so that none of these libraries is imported.
 """
 
-from __future__ import annotations
-
 import inspect
 import sqlite3
 from collections.abc import Callable, Sequence

@@ -10,8 +10,6 @@ relay's statements therefore have no joins, and each names the ids that it reads
 # Only integers and constants are formatted into the statements.
 # ruff: noqa: S608
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

@@ -10,8 +10,6 @@ exports here are derived from those classes.
 
 # ruff: noqa: F403, F405
 
-from __future__ import annotations
-
 import operator
 from functools import reduce
 from typing import TYPE_CHECKING, Final, TypeAlias

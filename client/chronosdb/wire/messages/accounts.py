@@ -1,7 +1,5 @@
 """Users, roles and their grants."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """Messages that erase a key's events, and tell when their bytes have left the disks."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct

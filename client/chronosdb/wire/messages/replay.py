@@ -11,8 +11,6 @@
 The client chooses stream numbers and never reuses one on a connection.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field

@@ -1,7 +1,5 @@
 """Node and topic statistics."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from chronosdb.wire.messages.base import AdminRequest, Answer

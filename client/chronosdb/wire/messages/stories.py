@@ -1,7 +1,5 @@
 """Messages that report fired events' outcomes in each group, make retries due, and withdraw."""
 
-from __future__ import annotations
-
 import json
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """The cluster's pending events by due time, and its recent lateness."""
 
-from __future__ import annotations
-
 from msgspec import Struct, field
 
 from chronosdb.wire.messages.base import AdminRequest, Answer, Name

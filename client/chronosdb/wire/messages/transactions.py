@@ -1,7 +1,5 @@
 """Messages that commit transactions."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct, field

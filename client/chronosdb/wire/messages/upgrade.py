@@ -1,7 +1,5 @@
 """Rolling upgrades: reading and raising the feature level."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from chronosdb.wire.messages.base import AdminRequest, Answer, Count

@@ -1,7 +1,5 @@
 """Webhooks: groups whose member is an HTTP endpoint."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """Principals, permissions, and the interface of an authorization policy."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final, TypeAlias, override

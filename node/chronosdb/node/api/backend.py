@@ -1,7 +1,5 @@
 """The node components that carry out client operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The state of a client session, and the helpers that its operations share."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Publishes and lookups on a partition's leader, and their responses."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Sequence
 from functools import partial

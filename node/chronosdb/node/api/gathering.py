@@ -4,8 +4,6 @@ Each client repeats its request in its own time. If the first replace or keep of
 stored alone, its event would fire and start before the others arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from operator import itemgetter

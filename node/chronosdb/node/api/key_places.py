@@ -1,7 +1,5 @@
 """Finds the partitions that a call by key can skip, with one request to each leader."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import trio

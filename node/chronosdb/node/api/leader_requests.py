@@ -1,7 +1,5 @@
 """Declares the client requests that need only to be authorized and run on a partition's leader."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 

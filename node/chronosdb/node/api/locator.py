@@ -8,8 +8,6 @@ A commit does not depend on its targets. If a leader does not answer in time, th
 the partitions that are safe to change without comparing keys.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Applies a request that names a machine to each of the machine's nodes."""
 
-from __future__ import annotations
-
 from chronosdb.node.configuration.worker_addresses import start_order
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.metadata.metadata import Metadata

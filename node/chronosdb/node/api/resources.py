@@ -1,7 +1,5 @@
 """Functions that derive the resource to authorize from an operation's arguments."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from chronosdb.node.api.access import CLUSTER, SESSION, Kind, Resource

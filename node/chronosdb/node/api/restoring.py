@@ -4,8 +4,6 @@ An event can be restored while the dedup window covers its cancellation. Until t
 tells whether its id was used again, which is also what makes a repeated restore store nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -16,8 +16,6 @@ An optional `partitions` argument is the
 partition count that the caller routed with: a mismatch raises `NotFound`, and 0 skips the check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Validates transactions, routes their effects to partitions, and commits them."""
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The wiring of a clustered node: peers, controller and replication."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Sequence
 from functools import partial

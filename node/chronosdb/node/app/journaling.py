@@ -1,7 +1,5 @@
 """The wiring of a node's journal to its commit loop."""
 
-from __future__ import annotations
-
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.integrity.journal import JournalKeeper
 from chronosdb.node.metadata.upgrade import Finalizer

@@ -1,7 +1,5 @@
 """The wiring of the optional Kafka listener."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

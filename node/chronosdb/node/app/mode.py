@@ -1,7 +1,5 @@
 """The interface that standalone and clustered nodes both implement."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Builds a node's components, starts them in order and stops them in reverse order."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

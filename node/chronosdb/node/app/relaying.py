@@ -1,7 +1,5 @@
 """Decides whether, and to which member of the cluster, a client's connection is relayed."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from chronosdb.node.app.mode import NodeMode

@@ -1,7 +1,5 @@
 """The wiring of a standalone node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The wiring of webhooks."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from base64 import b64encode

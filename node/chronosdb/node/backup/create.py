@@ -5,8 +5,6 @@ It first rewrites any events that are still needed to the end of the log, beyond
 case the backup chooses a later cut, and reuses what it has copied so far.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final

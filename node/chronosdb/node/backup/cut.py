@@ -19,8 +19,6 @@ Their relays pause while the ends are chosen. Commits go on meanwhile. Kafka rec
 after a split are still sent, because their producer waits for that, but stay in their source's outbox.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from contextlib import suppress

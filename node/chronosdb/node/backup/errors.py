@@ -1,7 +1,5 @@
 """Errors of backup, restore and recovery."""
 
-from __future__ import annotations
-
 
 class BackupError(Exception):
     """A backup, restore or recovery failed. The message gives the cause and the remedy."""

@@ -3,8 +3,6 @@
 A backup does not hold back retention. Disk reads, checksums and encoding are steps of heavy work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Final

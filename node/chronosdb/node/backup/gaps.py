@@ -5,8 +5,6 @@ begins with a copy of a log, so none of those is unused. Nodes of 0.6.0 called t
 reopened them after the split.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple

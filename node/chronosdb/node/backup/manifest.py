@@ -1,7 +1,5 @@
 """The manifest of one backup: which files hold the metadata and each partition's log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 from typing import Annotated, Final

@@ -1,7 +1,5 @@
 """The progress reporting interface of backup and restore."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import TypeAlias

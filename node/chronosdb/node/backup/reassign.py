@@ -1,7 +1,5 @@
 """Rewriting metadata for a new set of nodes (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 

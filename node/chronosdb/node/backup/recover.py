@@ -4,8 +4,6 @@ Only metadata is rewritten. The machine keeps its logs, its workers and its clus
 members are recorded as removed, so the peer handshake refuses them for good.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A blob is made durable before any manifest lists it, and is deleted only once no
 therefore never leaves a manifest with missing blobs. All methods do blocking I/O.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ The members of a new cluster are restored independently. Each computes the same 
 placement from the backup and `initial_cluster`, and writes the logs that it holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace

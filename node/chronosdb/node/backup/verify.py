@@ -1,7 +1,5 @@
 """Verifies that backups lack no partition, and that each of their files matches its checksum."""
 
-from __future__ import annotations
-
 from chronosdb.node.backup.errors import CorruptBackup
 from chronosdb.node.backup.manifest import Manifest
 from chronosdb.node.backup.progress import Progress, no_progress

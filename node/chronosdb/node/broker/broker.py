@@ -1,7 +1,5 @@
 """The broker: topics, groups, and access to the partitions that this node leads."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ If a partition took its counts with it to another node, the totals would drop, a
 systems would mistake that for a restart.
 """
 
-from __future__ import annotations
-
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.writing.counters import Counters, DiskCounters
 

@@ -10,8 +10,6 @@ partition. An unreachable target therefore delays only its own letters. Deliveri
 while its queued letters use too much memory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections import defaultdict

@@ -6,8 +6,6 @@ then waits until those that were admitted have arrived. The same holds for effec
 because the copies of a log must not inherit its outbox.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from typing import final

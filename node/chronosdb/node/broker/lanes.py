@@ -1,7 +1,5 @@
 """Queues that each get a task for as long as they have work."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Keeps a partition from accepting what was issued for another log that had the same positions."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

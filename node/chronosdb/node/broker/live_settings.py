@@ -1,7 +1,5 @@
 """Applies changed topic settings to the partitions that this node leads."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

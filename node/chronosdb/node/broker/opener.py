@@ -1,7 +1,5 @@
 """Opening and removal of this node's partitions on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Gathers from the metadata what a partition needs before it can serve."""
 
-from __future__ import annotations
-
 from chronosdb.node.broker.lineage import last_fork
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.ancestry import Ancestry

@@ -1,7 +1,5 @@
 """The interface between the broker and the component that hosts this node's partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol

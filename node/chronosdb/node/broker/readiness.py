@@ -4,8 +4,6 @@ A client usually publishes right after creating a topic, but a leader named in t
 have opened the partition yet.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Annotated, Final

@@ -5,8 +5,6 @@ sends entries in order and repeats them until they are confirmed. The target sto
 the last entry together with its effects, and so applies each entry once (guarantee I20).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import nullcontext

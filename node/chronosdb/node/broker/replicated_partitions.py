@@ -5,8 +5,6 @@ for each replica that is not in that state. If a replica has moved to another no
 local files is the last step.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Sequence
 from typing import Final, override

@@ -6,8 +6,6 @@ Partitions are checked one at a time. A check can stall if its partition has too
 replicas. After a timeout, the next check therefore starts anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

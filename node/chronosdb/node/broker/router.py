@@ -1,7 +1,5 @@
 """Runs a request on its partition's leader, which is this node or another."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial

@@ -7,8 +7,6 @@ With many stored partitions, a start serves before all are open. The others are 
 in the order of `start_order`, or at once when a request needs them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress

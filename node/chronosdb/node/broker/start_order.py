@@ -1,7 +1,5 @@
 """The order in which a standalone node opens its stored partitions at a start."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Final, TypeAlias

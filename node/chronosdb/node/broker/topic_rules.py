@@ -1,7 +1,5 @@
 """Validation and defaults for topic names and settings (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """`chronos backup` and `chronos cluster recover`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any, Final

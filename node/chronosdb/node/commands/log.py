@@ -1,7 +1,5 @@
 """`chronos log`: read partition logs on disk, even while a node runs, and replay a journal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
 from dataclasses import asdict

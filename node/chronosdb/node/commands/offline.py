@@ -1,7 +1,5 @@
 """What the commands share that work on the data directory of a stopped node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """`chronos cluster replace`: brings back a machine whose disk was lost."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

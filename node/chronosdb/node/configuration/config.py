@@ -1,7 +1,5 @@
 """The node's settings: defaults, loading and consistency checks."""
 
-from __future__ import annotations
-
 import os
 import sys
 import textwrap

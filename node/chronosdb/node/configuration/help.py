@@ -1,7 +1,5 @@
 """The layout of `chronos-node --help`."""
 
-from __future__ import annotations
-
 from typing import Final, override
 
 import click

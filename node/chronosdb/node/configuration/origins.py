@@ -1,7 +1,5 @@
 """The syntax of webhook URLs, and of the settings that list their origins and networks."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network

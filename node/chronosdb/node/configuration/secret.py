@@ -1,7 +1,5 @@
 """Validation of the cluster secret."""
 
-from __future__ import annotations
-
 import codecs
 import logging
 from typing import Final

@@ -1,7 +1,5 @@
 """The value types of settings, each with a parser and a formatter."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Reads settings from their sources: command-line flags, `CHRONOS_*` variables and a TOML file."""
 
-from __future__ import annotations
-
 import os
 import re
 import tomllib

@@ -5,8 +5,6 @@ key (`ack_timeout`) and the printed file. All sources go through the same `Kind`
 accept the same syntax and produce the same errors.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The names and ports of worker processes (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final

@@ -1,7 +1,5 @@
 """Submits the controller's metadata commands in batches, with a timeout."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ instance on the Raft leader is active, and only while a majority of voters follo
 active controller also grants leases: time-limited permission for a node to lead partitions.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ A heartbeat timeout proves only that this controller has granted no lease. The f
 have heard the node until it was replaced, so its last grants are awaited in the same way.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from math import inf

@@ -4,8 +4,6 @@ The node keeps its replicas as a follower. A replica that lags leaves the in-syn
 rejoins the set once it has caught up.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ At cluster startup, elections wait briefly for preferred leaders. Otherwise the 
 win every partition and then transfer most of them, each at the cost of an election and a reopen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

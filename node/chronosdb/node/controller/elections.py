@@ -4,8 +4,6 @@ Among safe candidates, one that can serve at once is preferred. A replica that i
 state from the log could keep the partition unavailable for minutes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Times are monotonic seconds supplied by the caller. A node with a skewed clock m
 because it would fire events early or late (guarantee I17).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf

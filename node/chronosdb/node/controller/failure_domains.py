@@ -3,8 +3,6 @@
 Cluster status, the warnings of `drain` and `remove`, and the choice of voters all ask this module.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple

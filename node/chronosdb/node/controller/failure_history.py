@@ -4,8 +4,6 @@ Failures are read from the metadata, so all voters count the same ones, and none
 pause or isolation for a failure of the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 

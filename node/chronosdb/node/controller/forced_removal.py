@@ -1,7 +1,5 @@
 """Says what keeps a removal by force from ending (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from chronosdb.node.replication.quorum import default_min_insync

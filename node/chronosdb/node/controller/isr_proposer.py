@@ -1,7 +1,5 @@
 """Submits ISR changes to the metadata in batches."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Announces a node's start, sends its heartbeats, and tracks its lease to lead partitions."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

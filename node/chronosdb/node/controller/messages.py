@@ -1,7 +1,5 @@
 """Bodies of the `heartbeat` RPC (see node/PEERS.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct

@@ -3,8 +3,6 @@
 They record the desired state in the metadata. The active controller carries it out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from chronosdb.node.configuration.setting_kinds import read_dialled

@@ -1,7 +1,5 @@
 """Timing and limits of heartbeats, elections and reassignments."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

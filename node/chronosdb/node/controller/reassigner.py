@@ -1,7 +1,5 @@
 """The controller's background loop: reassignments, leadership transfers and voter changes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from functools import partial

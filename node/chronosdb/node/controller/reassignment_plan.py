@@ -8,8 +8,6 @@ from the ISR, and then they are dropped. A move therefore never reduces redundan
 moves within a machine leaves the ISR as soon as its own successor is in sync.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace

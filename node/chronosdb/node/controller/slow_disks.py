@@ -4,8 +4,6 @@ The comparison is relative, because moving leaders cannot help if all disks are 
 current measurements, so while any disk seems slow, idle nodes make small writes to have one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from statistics import median_high

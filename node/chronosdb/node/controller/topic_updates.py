@@ -1,7 +1,5 @@
 """Updates topic settings, and keeps each dead-letter topic as durable as its source topic."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

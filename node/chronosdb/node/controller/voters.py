@@ -5,8 +5,6 @@ one machine or rack leaves a majority. Three voters are kept where five would no
 changes one voter at a time, so even counts occur on the way.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Reading of the administrator's token file."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.configuration.secret import unreadable

@@ -5,8 +5,6 @@ identity file, and reject settings that contradict them. A standalone node may l
 initial voter of a new cluster.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from hashlib import blake2b

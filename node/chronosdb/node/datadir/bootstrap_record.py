@@ -4,8 +4,6 @@ It is written once, at the node's first start in a cluster; afterwards the Raft 
 precedence. A directory without one belongs to a standalone node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

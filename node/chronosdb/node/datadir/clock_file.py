@@ -1,7 +1,5 @@
 """The file `clock`, from which a starting node learns how far its clock has jumped meanwhile."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from typing import Final

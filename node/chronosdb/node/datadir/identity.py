@@ -1,7 +1,5 @@
 """The identity file, which names the cluster and node that a data directory belongs to."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

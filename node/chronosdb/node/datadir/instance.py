@@ -4,8 +4,6 @@ A restore, a recovery or an accepted loss *forks* the history: offsets and posit
 seen are assigned again, to other events. Each therefore begins a new instance.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reading of the small, versioned JSON files in a data directory."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -3,8 +3,6 @@
 It exists only from a stop to the next start. Without it, the members join their groups again.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

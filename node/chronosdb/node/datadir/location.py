@@ -1,7 +1,5 @@
 """Checks of where a machine's data directory is, before anything is created in it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Marker files that keep a node from starting on a half-restored or half-recovered directory."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

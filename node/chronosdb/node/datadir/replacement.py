@@ -5,8 +5,6 @@ new directory therefore joins under a new node name. Its bootstrap record names 
 replaces, so that the machine can keep its settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple

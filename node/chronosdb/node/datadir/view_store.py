@@ -4,8 +4,6 @@ Views can always be rebuilt from the logs, so all corruption is handled alike: t
 leaves a marker file, and the next start begins with an empty store.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

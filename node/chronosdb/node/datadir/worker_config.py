@@ -1,7 +1,5 @@
 """The configuration of each worker: an ordinary cluster node (no I/O)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

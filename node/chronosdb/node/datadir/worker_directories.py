@@ -1,7 +1,5 @@
 """The subdirectories of the workers after the first: what they hold, and their disposal."""
 
-from __future__ import annotations
-
 import logging
 from itertools import count
 from typing import Final

@@ -5,8 +5,6 @@ also a node's by itself: it stays where it is. A node therefore gains workers wi
 and each conversion is one atomic write of the identity file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

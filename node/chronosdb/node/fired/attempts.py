@@ -1,7 +1,5 @@
 """Reads the attempts that a group with the setting `history` has recorded."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress

@@ -10,8 +10,6 @@ copy's id is derived from its letter, so a retry that is interrupted and repeate
 once, stores each event once.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections import defaultdict

@@ -6,8 +6,6 @@ topic, because events are copied in both directions. Effects that still wait are
 each has then either arrived, or never will.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from operator import add

@@ -1,7 +1,5 @@
 """Reads what became of many fired events in all groups together, for listings and tallies."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby

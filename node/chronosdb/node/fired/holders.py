@@ -3,8 +3,6 @@
 A client reports that it has started an event only when it first renews the lease, seconds later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Finds the fired events of an id that some group has not finished; see `partition/writing/links.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ one of a few tasks, which either answers it or leaves it to wait again. It fails
 leading, and its client then waits on the next leader.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Works out what became of a fired event in a group, from its queue, its cursor and the log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, cast
 

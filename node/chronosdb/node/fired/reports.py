@@ -4,8 +4,6 @@ A report that does so becomes a note with an outcome, in the same record as the 
 attempt outranks an earlier one. The earlier one's failure then only joins the story's failures.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Sequence

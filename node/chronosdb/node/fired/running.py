@@ -5,8 +5,6 @@ of the group on this node, or reports the job every few seconds. Once it has don
 a note declares its jobs lost. Progress is kept for as long as its attempt runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Selects the fired events that a bulk withdrawal is about: by the key index, or by a scan."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from typing import Final

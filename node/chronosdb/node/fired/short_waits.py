@@ -4,8 +4,6 @@ Such a wait takes no step, and reads neither the log nor a view. Any other cours
 over to `leader_waits.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final, final, override

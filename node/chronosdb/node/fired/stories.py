@@ -4,8 +4,6 @@ A dead letter that is retried returns as another event of the same partition. A 
 and so do the requests that name the event by its original id.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ before a keep is written, and a replaced event is withdrawn after its replacemen
 failure between those steps can therefore repeat work, but never lose any.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple

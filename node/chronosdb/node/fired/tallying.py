@@ -1,7 +1,5 @@
 """Counts a partition's latest fired events by the name of their job and by their outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ If another node leads the partition, this one asks it to send word, so that no r
 between the two.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Wakes those who wait for jobs of one partition, when a record may have ended theirs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from math import inf

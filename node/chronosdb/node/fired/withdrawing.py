@@ -1,7 +1,5 @@
 """Serves the requests that cancel fired events; see `partition/delivering/withdrawal.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ In a cluster the lock is held on every node and expires; competing requests get 
 standalone node it is a local mutex: competing requests wait, and nothing times out.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -5,8 +5,6 @@ Raft leader assigns nothing until all nodes have reported or timed out; otherwis
 partitions from members it has not seen yet. Without a Raft leader, assignments do not change.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 from typing import Final

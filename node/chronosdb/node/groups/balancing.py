@@ -4,8 +4,6 @@ A member subscribes at every node that leads partitions of its topic. If it stay
 node, that node's partitions go to the members that did subscribe there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from chronosdb.sched import assign

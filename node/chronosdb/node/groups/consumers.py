@@ -5,8 +5,6 @@ delivers every partition to all members. In a cluster a member attaches to sever
 module covers only the partitions that this node currently leads.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress

@@ -3,8 +3,6 @@
 The controls are metadata, so any node accepts a change. `enforcing` applies them to deliveries.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

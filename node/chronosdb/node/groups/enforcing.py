@@ -6,8 +6,6 @@ leader, a limited group gets nothing. A quota is not stored: a new leader waits 
 other leaders have reported their leases, or else until the former shares have expired.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

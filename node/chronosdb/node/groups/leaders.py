@@ -1,7 +1,5 @@
 """Requests to the leaders of several partitions, repeated across failovers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ A node that has lost its peers still answers pings, and cannot learn of its succ
 waits only briefly for the members' leases, so they must look for it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

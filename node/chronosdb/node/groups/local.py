@@ -1,7 +1,5 @@
 """The consumer group state on this node: connected members, and progress in local partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ The coordinating node locks the group on every node with a unique id. A lock end
 released, when its owner leaves the cluster, or when it expires, in case the owner crashed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

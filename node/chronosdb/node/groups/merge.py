@@ -1,7 +1,5 @@
 """Merging of the partial group descriptions that partition leaders return (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Assignment of an ordered group's partitions to its members, standalone and in a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import islice
 from typing import Protocol, override

@@ -7,8 +7,6 @@ stored as an *exemption*: a pause of the priority whose reason names the time of
 has no effect on any other pause of the queue. A node of 0.7.0 leaves such a priority paused.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The Raft leader's record of which group members are attached to which nodes (no I/O)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reports this node's group members to the Raft leader, on every change and periodically."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final, Protocol

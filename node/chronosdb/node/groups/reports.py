@@ -4,8 +4,6 @@ Reports are numbered. While the members are unchanged only the number is repeate
 cost a few bytes per interval. A new Raft leader asks for the full list.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Final, TypeAlias
 

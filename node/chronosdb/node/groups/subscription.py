@@ -1,7 +1,5 @@
 """The node's side of a consumer's subscription: flow control and sending of events."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple, override

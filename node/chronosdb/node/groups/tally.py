@@ -1,7 +1,5 @@
 """Limits on the subscriptions of a connection and of a node."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.wire.errors import Overloaded

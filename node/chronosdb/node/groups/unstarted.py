@@ -5,8 +5,6 @@ the GIL. It sends `Starting` before it starts an event, so all later events can 
 falls silent. Events are numbered from 0 in the order in which they were sent to the subscription.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple

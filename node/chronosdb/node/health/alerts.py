@@ -1,7 +1,5 @@
 """Generates the Prometheus rules: `python -m chronosdb.node.health.alerts > configs/alerts.yml`."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Final, NamedTuple

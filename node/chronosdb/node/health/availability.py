@@ -3,8 +3,6 @@
 The metadata alone is not enough: without a majority it cannot change, and goes on showing a healthy cluster.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

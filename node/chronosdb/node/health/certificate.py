@@ -1,7 +1,5 @@
 """The problems and metrics of a node's TLS certificate."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 from chronosdb.node.health.report import expires_soon

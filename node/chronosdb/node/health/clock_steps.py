@@ -1,7 +1,5 @@
 """Reports steps of the system clock in the log, the status and the metrics."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Suggests a split if one partition keeps its node busy, while another node has time to spare."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 

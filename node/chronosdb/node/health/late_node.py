@@ -1,7 +1,5 @@
 """Reports a node that keeps delaying events. A node that is busy but punctual has no problem."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Finds the keyed and fair groups whose look-ahead is exhausted on this node."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from chronosdb.node.broker.broker import Broker

@@ -1,7 +1,5 @@
 """Reports a node at which new work waits for long or is refused, and where that work comes from."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

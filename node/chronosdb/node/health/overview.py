@@ -1,7 +1,5 @@
 """Builds the cluster status from the metadata, the controller and each node's own report."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache

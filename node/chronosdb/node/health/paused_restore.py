@@ -1,7 +1,5 @@
 """Reminds operators of a restore that is still paused."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.metadata.metadata import Metadata

@@ -1,7 +1,5 @@
 """Reports what keeps a log from shrinking to its retention, with a remedy that loses nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TypeAlias
 

@@ -1,7 +1,5 @@
 """The condition of the replicas on one node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import trio

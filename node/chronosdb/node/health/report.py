@@ -1,7 +1,5 @@
 """Sorts and truncates a list of health problems, and exports it as a metric."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 

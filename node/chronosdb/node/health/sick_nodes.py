@@ -1,7 +1,5 @@
 """Reports the nodes that the controller keeps from leading although they are up."""
 
-from __future__ import annotations
-
 from math import ceil
 
 from chronosdb.node.controller.controller import Controller

@@ -1,7 +1,5 @@
 """Reports the group members that hold events and no longer answer this node."""
 
-from __future__ import annotations
-
 import shlex
 
 import trio

@@ -1,7 +1,5 @@
 """Reports the schedules that keep skipping occurrences because their last run is unfinished."""
 
-from __future__ import annotations
-
 from chronosdb.node.health.report import PROBLEMS_PER_KIND, SCHEDULE_SKIPPING
 from chronosdb.node.schedules.overlap import Overlaps
 from chronosdb.wire.messages import Problem

@@ -1,7 +1,5 @@
 """Finds a node's storage problems: stalls and a full disk."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ The watermark file records how far the journal was synced. That exposes a journa
 deleted or replaced by an older copy, which is a loss for every partition on the node.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection
 

@@ -1,7 +1,5 @@
 """Reports quarantined logs as alerts, and deletes expired copies of truncated records."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -8,8 +8,6 @@ so it raises no alert and expires. It is kept in case the records were committed
 replica knowing.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Final

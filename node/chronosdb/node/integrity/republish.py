@@ -5,8 +5,6 @@ deduplicated. Consumers' acks are not repeated, so an event that had been delive
 again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final

@@ -5,8 +5,6 @@ less refuses to start, until the files are restored or an operator accepts the l
 node/RECOVERY.md lists all of recovery's decisions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 

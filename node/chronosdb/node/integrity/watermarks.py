@@ -7,8 +7,6 @@ too low but never too high, and causes no false report of data loss. For the sam
 lowered durably *before* its log is truncated on purpose.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress

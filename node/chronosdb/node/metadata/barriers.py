@@ -1,7 +1,5 @@
 """Shares one run of an expensive operation among concurrent callers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Refuses requests that need a format which some node may be unable to read."""
 
-from __future__ import annotations
-
 from chronosdb.raft import ClusterView, FeatureLevel
 from chronosdb.wire.errors import Conflict
 

@@ -1,7 +1,5 @@
 """Encodes the Raft leader's response to a forwarded command (no I/O)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

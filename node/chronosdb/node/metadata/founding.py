@@ -1,7 +1,5 @@
 """Keeps a node with an empty data directory from founding a second cluster (I29)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

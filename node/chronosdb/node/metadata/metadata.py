@@ -7,8 +7,6 @@ The replica runs on the event loop, ahead of its files, which a thread writes. I
 that thread, so what several voters commit is durable. A sole voter's view and results must wait too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ changes made before it are durable. A slow disk would thereby silence its node, 
 that cannot help if all disks are slow. The last heartbeat or ack is therefore repeated meanwhile.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, override

@@ -6,8 +6,6 @@ metadata. A node therefore cannot be rolled back between the check and the commi
 interrupted between the phases, any node that has pinned the level resumes it.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

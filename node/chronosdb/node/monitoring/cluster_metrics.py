@@ -1,7 +1,5 @@
 """Metrics of a clustered node: replicas, replication lag, leadership and peers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

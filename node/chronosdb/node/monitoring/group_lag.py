@@ -1,7 +1,5 @@
 """The lag of each consumer group, for Prometheus."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from heapq import nlargest

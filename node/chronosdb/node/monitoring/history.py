@@ -1,7 +1,5 @@
 """The last hour of activity. Each node samples its own counters, whether or not anyone watches."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

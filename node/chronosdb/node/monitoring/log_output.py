@@ -1,7 +1,5 @@
 """The log of a node's process. Lines that nobody had read at exit are written by the next start."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

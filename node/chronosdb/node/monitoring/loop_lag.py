@@ -1,7 +1,5 @@
 """Measures event loop lag, which delays every timer on the node."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

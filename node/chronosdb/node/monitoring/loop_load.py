@@ -1,7 +1,5 @@
 """Measures how busy the event loop is, and how long deliveries wait for their turn in it."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

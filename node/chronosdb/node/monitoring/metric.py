@@ -1,7 +1,5 @@
 """A snapshot of a metric, independent of the exposition format."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

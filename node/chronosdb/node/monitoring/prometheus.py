@@ -4,8 +4,6 @@ Components count in plain integers. A scrape reads them on the event loop, a few
 time, and renders the text in a thread. docs/metrics.md lists every metric.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain

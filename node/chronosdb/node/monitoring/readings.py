@@ -1,7 +1,5 @@
 """Snapshots of a node's counters and gauges, summed by topic."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final

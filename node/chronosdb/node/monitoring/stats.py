@@ -1,7 +1,5 @@
 """Node statistics for `chronos top` and `chronos cluster status`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from importlib.metadata import version

@@ -1,7 +1,5 @@
 """The cluster-wide timeline: collected once for all viewers, and not at all without one."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """One node's contribution to the timeline, read from the counters of the partitions it leads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """How a topic's partitions descend from those that it had before its splits."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What a partition needs to know about its node and cluster before it can serve."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ because a Kafka producer placed it, stays in the partition that is split. All me
 log do blocking I/O.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Read access to a partition's committed log records, for clients that replay past events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

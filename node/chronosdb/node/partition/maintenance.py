@@ -1,7 +1,5 @@
 """Assembles the background task that maintains a replica's files, on a leader or a follower."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Reads the FAILURE records that marks refer to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 

@@ -5,8 +5,6 @@ becomes a serving `Partition` when this node is elected leader. A standalone nod
 replica, so its whole log is committed and it leads at once.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -6,8 +6,6 @@ sends fired events to consumer groups. Lookups use the views (`views/`), and `ev
 events themselves (`reading/`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

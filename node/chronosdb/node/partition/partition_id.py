@@ -1,7 +1,5 @@
 """The identity of a partition: topic id and partition number."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Final

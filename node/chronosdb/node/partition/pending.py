@@ -5,8 +5,6 @@ event that stays pending and unchanged throughout appears exactly once. Work is 
 that a range of millions does not block the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """A gate that lets a backup pause the relay of a partition's outbox."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

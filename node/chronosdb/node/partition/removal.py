@@ -8,8 +8,6 @@ A reassigned partition may return to this node. A marker file beside its directo
 removed directory from being opened as a log.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 On the wire, each range is a half-open (start, stop) pair of 64-bit integers.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable

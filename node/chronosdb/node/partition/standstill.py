@@ -5,8 +5,6 @@ called *sealing* it. The running events become loans (`views/loans.py`). Only le
 leader could not resume must end first, as must all below feature level 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import starmap
 from typing import NamedTuple, final

@@ -4,8 +4,6 @@ A new or long-absent node may not know the current leader. It would then refuse 
 connections and be unable to respond, so it fetches the peer lists of the nodes it does know.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from typing import Final

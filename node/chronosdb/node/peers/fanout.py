@@ -4,8 +4,6 @@ A remote error is raised as if the client had contacted that node directly. A re
 may still have been executed, so every request must be safe to retry.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Any, Final

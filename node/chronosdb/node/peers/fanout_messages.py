@@ -4,8 +4,6 @@ As in `chronosdb.wire.messages`, a message is a msgpack array that starts with i
 is used in both. Only the types in `PeerRequest` and `PeerResponse` are accepted.
 """
 
-from __future__ import annotations
-
 import operator
 from functools import reduce
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, get_args

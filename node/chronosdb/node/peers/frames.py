@@ -7,8 +7,6 @@ therefore cannot be forged, altered, replayed, reordered or omitted. Handshake f
 establish the keys, have only a length and a body.
 """
 
-from __future__ import annotations
-
 import hmac
 from enum import IntEnum
 from hashlib import blake2b

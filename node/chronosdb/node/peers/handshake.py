@@ -16,8 +16,6 @@ While the secret is being changed, a node knows two. The acceptor continues with
 dialler has proved, so both sides of a connection always use the same.
 """
 
-from __future__ import annotations
-
 import hmac
 from dataclasses import dataclass
 from enum import StrEnum

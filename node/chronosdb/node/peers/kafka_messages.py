@@ -1,7 +1,5 @@
 """Peer messages for Kafka's producers. All of them need at least feature level 2."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple, TypeAlias
 
 from msgspec import Meta

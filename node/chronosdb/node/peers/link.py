@@ -11,8 +11,6 @@ A link also keeps the facts from which the controller judges nodes and paths: wh
 port refuses connections, and whether large packets get through.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping

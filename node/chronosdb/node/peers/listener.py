@@ -5,8 +5,6 @@ limited, and the oldest is evicted first because real peers authenticate quickly
 their channel's handler in order, and only from each peer's newest link.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

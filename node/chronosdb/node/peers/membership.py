@@ -1,7 +1,5 @@
 """The local peer list, which determines the nodes to dial and to accept."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, override
 

@@ -1,7 +1,5 @@
 """The transport between this node and all other nodes of the cluster."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 

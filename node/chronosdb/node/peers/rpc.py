@@ -7,8 +7,6 @@ Small requests that come in large numbers can be *bundled*: those of one turn sh
 do their responses. Each is still served and answered by itself. Bundles need feature level 8.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Awaitable, Callable
 from functools import cache, partial

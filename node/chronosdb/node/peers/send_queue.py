@@ -4,8 +4,6 @@ Blocking would let one slow node stall all others. Peer protocols already tolera
 connections can break.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Final

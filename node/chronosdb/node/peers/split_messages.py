@@ -1,7 +1,5 @@
 """The peer messages of a split. They need feature level 5, and those about loans level 6."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct

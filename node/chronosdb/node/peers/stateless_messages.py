@@ -3,8 +3,6 @@
 All of them need feature level 1.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Meta, field

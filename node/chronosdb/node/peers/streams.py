@@ -1,7 +1,5 @@
 """Stream helpers shared by both sides of a peer handshake."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Peer messages with which the HTTP API awaits and learns the ends of jobs, and moves them by name."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field

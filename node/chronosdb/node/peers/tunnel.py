@@ -1,7 +1,5 @@
 """A peer connection that carries the bytes of one relayed client; see node/PEERS.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import call
 from typing import Final, final, override

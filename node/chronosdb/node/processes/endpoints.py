@@ -1,7 +1,5 @@
 """The supervisor's HTTP endpoints, which aggregate those of its workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, override

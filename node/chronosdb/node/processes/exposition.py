@@ -1,7 +1,5 @@
 """Merging of the workers' Prometheus metrics into one page (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 The supervisor is no node, so it sends its findings to worker 1, which reports them as its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What a supervisor tells a worker at its start, in an environment variable."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """The supervisor's requests to the cluster, when its workers or their addresses change."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterable

@@ -3,8 +3,6 @@
 Each message is a line of JSON. A worker skips those that it cannot decode.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks that a worker could start, before the cluster is told of it."""
 
-from __future__ import annotations
-
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.runtime.environment import Network
 from chronosdb.wal import DataDir, Disk, Locked

@@ -1,7 +1,5 @@
 """Supervision of one worker process: start, restart after an exit or a hang, and stop."""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

@@ -5,8 +5,6 @@ timeline, and for connections that the supervisor accepted while no worker could
 Bodies are streamed. The worker authenticates the client and applies all limits.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress

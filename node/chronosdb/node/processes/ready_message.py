@@ -1,7 +1,5 @@
 """The line that a worker sends to its supervisor once it is serving, and the bytes around it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,8 +5,6 @@ the machine to one core. It can pass each connection to a worker instead. That w
 supervisor only for the pages that describe the whole machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import override

@@ -4,8 +4,6 @@ It stores no events and passes HTTP requests or connections on to the workers, s
 exit, the workers exit too.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager

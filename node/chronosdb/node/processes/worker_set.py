@@ -7,8 +7,6 @@ A worker that is added, replaced or retired never stops the machine. If it canno
 why, and the supervisor keeps trying. So the former number of workers always works again.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

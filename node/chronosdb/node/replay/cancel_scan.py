@@ -4,8 +4,6 @@ A record can cancel many events. Each cancellation has a *mark*: the record's LS
 number in it, from 1. A scan resumes from a time and a mark, so a client never chooses an LSN to read.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, override
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Replay scans of a compacted partition, whose oldest events are not consecutive."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, override

@@ -1,7 +1,5 @@
 """Lists the events of one key for a replay, from the key index instead of the whole log."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, override

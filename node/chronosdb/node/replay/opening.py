@@ -1,7 +1,5 @@
 """Works out where a requested replay starts and ends, and which scan produces its order."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Reads the beginning of a replay as one page, for clients that cannot hold a stream open."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads a replay's events in order, in pages that fit the client's credit."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from typing import Final, NamedTuple

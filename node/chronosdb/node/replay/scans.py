@@ -3,8 +3,6 @@
 Both orders follow the log, so a scan's state is one increasing offset or position.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, NamedTuple, Protocol, override
 

@@ -9,8 +9,6 @@ expired segment. The last such record within the replay wins. Outdated pairs and
 are removed from each batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial

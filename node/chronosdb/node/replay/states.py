@@ -1,7 +1,5 @@
 """The current state and due time of replayed events, which their log records do not show."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The lifecycle and flow control of a session's replay streams."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable

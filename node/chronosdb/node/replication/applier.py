@@ -4,8 +4,6 @@ The state changes only on the event loop, in small batches. A thread reads recor
 longer cached.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """A partition's replica assignment, and the interfaces that replication needs from the node."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias

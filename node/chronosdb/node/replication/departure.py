@@ -8,8 +8,6 @@ No leader contacts a former replica, so the node itself compares its log with th
 They lack its records if they have committed records of a newer epoch at the same LSNs.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress

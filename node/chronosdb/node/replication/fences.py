@@ -12,8 +12,6 @@ An incomplete replica is also *overtaken* if it only lagged until retention had 
 lacked. It has lost nothing that the others still have, so it must not count as a second bad disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ truncates the follower's log to that prefix. Each `begin` opens a new *session*,
 from an earlier one are rejected. The replica's lock serializes all changes to the log.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A replication session starts with a `begin` request, which finds where the two l
 leader then sends one append at a time. Any failure starts a new session.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 from chronosdb.node.partition.partition_id import PartitionId

@@ -4,8 +4,6 @@ A follower learns of commits late. A reader therefore first gets the committed e
 and the follower waits until it has applied that much, as with Raft's read index (guarantee I12).
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Final
 

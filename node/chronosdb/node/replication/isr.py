@@ -6,8 +6,6 @@ Until the metadata shows the outcome of a proposal, a commit needs a quorum of b
 new ISR.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

@@ -8,8 +8,6 @@ After an apparent crash, the former leader may live on with its node lease. It c
 can deliver and answer reads. Until that lease has ended, its successor takes only publishes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

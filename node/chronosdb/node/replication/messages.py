@@ -3,8 +3,6 @@
 One request covers many partitions. Its response has one result per item, in the same order.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated, Any, Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """Node-wide replication settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

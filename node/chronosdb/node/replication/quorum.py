@@ -9,8 +9,6 @@ majority of the ISR's machines as well (guarantee I32). It still needs the major
 because that is the one which elections intersect, in every version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import repeat
 

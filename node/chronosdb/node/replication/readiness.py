@@ -1,7 +1,5 @@
 """Checks whether a remote replica could serve at once if it became the leader."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -9,8 +9,6 @@ A log that cannot be opened or repaired is quarantined and replicated again. Onl
 deletes the quarantined directory, since it may hold the only copy of some records.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ epoch, and is then reopened from disk as a follower. It never leads an epoch twi
 restart, because it may have sent records that it had not yet synced.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable

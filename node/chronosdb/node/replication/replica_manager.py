@@ -1,7 +1,5 @@
 """Manages this node's replicas and serves the replication RPCs."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

@@ -13,8 +13,6 @@ This module also detects the reverse: the other nodes have lost metadata that th
 Partition logs no longer assigned to this node are then set aside instead of deleted.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial

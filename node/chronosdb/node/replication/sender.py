@@ -9,8 +9,6 @@ records for a *spare* follower, which the quorum does not need. `linger` waits l
 follower lacks no records, only the new high watermark or log start.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence, Sized
 from functools import partial

@@ -4,8 +4,6 @@ The clock, disk, key-value store, network, threads and randomness all come from 
 forbids direct access. Replacing them runs a whole node in-process under virtual time.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import random

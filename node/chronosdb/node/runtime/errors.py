@@ -1,7 +1,5 @@
 """Mapping of storage and Raft failures to the errors that clients see."""
 
-from __future__ import annotations
-
 from chronosdb.common.advice import SEE_STATUS
 from chronosdb.raft import Outcome, RefusedError, Result, Status
 from chronosdb.wal import (

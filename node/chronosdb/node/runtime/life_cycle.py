@@ -27,8 +27,6 @@ A stop takes these steps. Each may last until its `Deadline`, a share of `shutdo
 The workers of a machine take step 3 together, because each serves requests for the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto

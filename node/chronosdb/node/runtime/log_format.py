@@ -1,7 +1,5 @@
 """The text and JSON formats of the node's log. In neither can a client's text forge a line."""
 
-from __future__ import annotations
-
 import json
 import logging
 

@@ -1,7 +1,5 @@
 """The random number interface used for nonces, directory ids and jitter."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

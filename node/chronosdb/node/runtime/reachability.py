@@ -5,8 +5,6 @@ and not the end of the start. No probe is awaited, because its sender may never 
 A worker process is reachable only when its whole machine is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final, final

@@ -1,7 +1,5 @@
 """Readiness notifications and watchdog heartbeats for systemd, as specified in sd_notify(3)."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import MutableMapping

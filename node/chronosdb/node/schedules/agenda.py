@@ -1,7 +1,5 @@
 """The next occurrence of every schedule, kept in step with the metadata."""
 
-from __future__ import annotations
-
 import heapq
 import logging
 import math

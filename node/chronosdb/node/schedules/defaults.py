@@ -1,7 +1,5 @@
 """Completes a schedule definition from defaults and from the definition that it replaces."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import replace

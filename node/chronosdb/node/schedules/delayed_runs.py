@@ -4,8 +4,6 @@ A pause cancels them, because a paused schedule fires nothing. It first notes th
 and the resume publishes those again whose due times are still ahead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final, final
 

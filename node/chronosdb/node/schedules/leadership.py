@@ -8,8 +8,6 @@ Changing a schedule cancels its pending events. A former leader could add more e
 the change first waits until no former leader can still publish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Final

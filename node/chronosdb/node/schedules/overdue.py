@@ -4,8 +4,6 @@ The scheduler's rounds publish them under their own generation's ids and content
 says, whatever has become of the schedule since.
 """
 
-from __future__ import annotations
-
 from typing import override
 
 from chronosdb.node.schedules.schedule import Plan

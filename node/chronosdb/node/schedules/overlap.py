@@ -4,8 +4,6 @@ The metadata holds the id of such a schedule's latest event. It is recorded befo
 published, so the next scheduler never overlooks a run; an id that was never stored is finished.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Their progress goes back within the same generation, so the ids of the occurrenc
 published meanwhile keep those from running twice.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

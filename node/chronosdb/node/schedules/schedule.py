@@ -5,8 +5,6 @@ occurrence time. Deduplication therefore stores each occurrence once, and never 
 of different generations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cached_property, lru_cache
 from itertools import takewhile

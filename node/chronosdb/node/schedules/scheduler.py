@@ -11,8 +11,6 @@ In a cluster, one node runs the rounds (see `leadership.py`) and sends the event
 leaders.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import defaultdict

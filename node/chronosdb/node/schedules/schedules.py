@@ -1,7 +1,5 @@
 """Operations on recurring schedules: put, get, list, pause, resume, trigger, delete and preview."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable

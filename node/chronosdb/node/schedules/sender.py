@@ -4,8 +4,6 @@ A repeated event is deduplicated by id, but an outage can outlast the deduplicat
 node remembers the events that it knows to be stored until the metadata records them as done.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias

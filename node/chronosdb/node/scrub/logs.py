@@ -1,7 +1,5 @@
 """Scrubbing a log: verifying its records, and repairing or reporting the corrupt ones."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The scrub's persistent progress. If its file is lost, the scrub starts over."""
 
-from __future__ import annotations
-
 import logging
 from typing import Annotated, Final, TypeAlias
 

@@ -4,8 +4,6 @@ Logs and timers have separate passes, because a pass over large logs can take da
 retries the ranges that could not be repaired. All three share one rate limit.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

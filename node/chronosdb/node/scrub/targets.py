@@ -1,7 +1,5 @@
 """The partitions that a node scrubs: its replicas in a cluster, or those of a standalone node."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from chronosdb.node.partition.opening import OpenReplica

@@ -1,7 +1,5 @@
 """The scrub's rate limit. Its reads are steps of heavy work besides."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final

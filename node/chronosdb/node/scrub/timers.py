@@ -1,7 +1,5 @@
 """Checking that every pending event of a partition has a timer."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.partition.stored.due import BEGINNING, NEVER, NEVER_MS

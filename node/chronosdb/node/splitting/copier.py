@@ -4,8 +4,6 @@ The copies follow the committed records of the local log, and each builds its ow
 They are marked for removal, so a crash discards them, until the split is about to be committed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import closing, suppress

@@ -6,8 +6,6 @@ repeated, and either may change its leader at any time; see `partition/views/loa
 An ack that comes after its lease has ended counts too (I8). The parent passes it on before it responds.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ writes to a sealed partition again only once the metadata says that the attempt 
 the split may be committed at any moment before that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field

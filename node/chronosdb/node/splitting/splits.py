@@ -4,8 +4,6 @@ The Raft leader does the latter. It keeps nothing but deadlines, so a new one co
 metadata.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Judges a split by what the nodes report about it (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, final
 

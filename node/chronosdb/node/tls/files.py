@@ -1,7 +1,5 @@
 """Loads the node's certificate, key and CA files, and reloads them when they change."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """Applies a node's TLS settings to its listeners and outgoing connections."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from contextlib import suppress

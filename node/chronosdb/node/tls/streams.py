@@ -1,7 +1,5 @@
 """TLS over the node's byte streams."""
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Callable

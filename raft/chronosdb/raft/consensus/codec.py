@@ -5,8 +5,6 @@ Decoding never raises, because that would stop every replica at the same entry. 
 becomes an empty command, which the state machine rejects as unsupported.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgpack

@@ -1,7 +1,5 @@
 """A Raft participant: PySyncObj plus pre-vote, message guards and log-based membership."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -1,8 +1,6 @@
 # ruff: noqa: ARG002, N802, N803 - names, arguments and meanings are PySyncObj's
 """Adapters that expose the journal and snapshots through PySyncObj's interfaces."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from typing import Any, overload

@@ -7,8 +7,6 @@ raft/README.md lists all the workarounds, as G1 to G6. Three are not in this mod
 - G6, for snapshots that arrive late, is in `facades.py`.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from chronosdb.raft.consensus.transport import Message

@@ -5,8 +5,6 @@ large cluster are learners, so that is most of an idle leader's work. A learner 
 It needs heartbeats only to notice that it has lost its leader, which can take longer.
 """
 
-from __future__ import annotations
-
 from chronosdb.raft.consensus.transport import Message
 
 

@@ -5,8 +5,6 @@ partly through private names. The version is therefore pinned and checked at imp
 tests cover each private name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tracking the voter set in the Raft log. The latest change applies even before it commits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from chronosdb.raft.consensus import codec

@@ -1,7 +1,5 @@
 """Validation of incoming Raft messages, before they can affect any state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from itertools import pairwise
 from typing import Any, TypeAlias

@@ -5,8 +5,6 @@ leader. An election starts only if a majority of voters would grant their vote a
 recent leader contact. A pre-vote request changes no term and no vote.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from chronosdb.raft.consensus.transport import Message

@@ -5,8 +5,6 @@ image breaks that assumption. Such a voter therefore decides by its peers' terms
 learns from their pre-vote messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from chronosdb.raft.consensus.transport import Message

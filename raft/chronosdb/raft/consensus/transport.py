@@ -4,8 +4,6 @@ A peer's messages may be lost but not reordered. Once a new connection has deliv
 older connections from that peer must deliver nothing more.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol, TypeAlias
 
 #: A Raft message as plain data, validated on receipt by `messages.check`.

@@ -1,7 +1,5 @@
 """The durable term and vote. Losing either could give one term two leaders."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Self
 

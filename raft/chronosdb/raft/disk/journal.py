@@ -8,8 +8,6 @@ A truncation reaches the file only when a conflicting entry replaces the truncat
 later, and a crash in between must not lose them.
 """
 
-from __future__ import annotations
-
 import errno
 from functools import partial
 from typing import Self

@@ -4,8 +4,6 @@ A record that repeats an earlier index replaces all entries from that index on. 
 appending are therefore one write, which a crash cannot separate.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import NamedTuple

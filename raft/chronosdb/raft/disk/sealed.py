@@ -1,7 +1,5 @@
 """A container format for small files: magic number, checksum, version and payload."""
 
-from __future__ import annotations
-
 import struct
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """State machine snapshots, which allow the journal to be compacted."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial

@@ -3,8 +3,6 @@
 Any call may raise OSError, which stops the Raft replica until the node restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeAlias
 

@@ -9,8 +9,6 @@ The files present determine how it opens. A lost file is never recreated.
     otherwise                  corrupt: a file was removed
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Self
 

@@ -1,7 +1,5 @@
 """The replicated records of users and roles. Their content is opaque to this package."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from chronosdb.raft import limits

@@ -8,8 +8,6 @@ to emptier nodes until any two nodes differ by at most one, in each topic and ov
 in the same way, but only where that keeps a partition spread over the racks.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reduces nodes to machines. Every quorum and every comparison with peers uses this (guarantee I32)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """The commands of the metadata state machine. `encoding.py` serializes them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TypeAlias
 

@@ -4,8 +4,6 @@ A request is msgpack `[schema, client_id, seq, ts_ms, op, args]`. Decoding check
 op strictly, so that all replicas accept the same entries. The state machine validates the values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields
 from typing import Any, TypeAlias

@@ -5,8 +5,6 @@ make replicas diverge. Every new command, log record kind and peer message there
 level, and is written only once the cluster has reached it. A released level never changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final

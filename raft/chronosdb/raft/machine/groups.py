@@ -1,7 +1,5 @@
 """The replicated state of consumer groups and their partition assignments."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

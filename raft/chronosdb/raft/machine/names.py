@@ -1,7 +1,5 @@
 """Validation of names and addresses."""
 
-from __future__ import annotations
-
 import re
 
 from chronosdb.raft.limits import ADDRESS_CHARS_MAX, NAME_CHARS_MAX

@@ -1,7 +1,5 @@
 """The replicated state of the cluster's nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from types import MappingProxyType

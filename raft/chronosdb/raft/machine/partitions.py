@@ -1,7 +1,5 @@
 """Pure rules for changing a partition's replicas, leader and in-sync replica set (ISR)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ one replica per partition. This needs no knowledge of other partitions, but is o
 see `balance`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Command results, which are replicated and stored in snapshots."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TypeAlias

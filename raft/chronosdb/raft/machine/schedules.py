@@ -4,8 +4,6 @@ Definitions are opaque here. A schedule's *generation* is the log index of the c
 defined or resumed it. It is never reused, so work from different generations cannot be confused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, assert_never
 

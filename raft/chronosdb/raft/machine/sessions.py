@@ -5,8 +5,6 @@ are evicted, their highest sequence number is kept; requests up to that number a
 `stale`. The least recently active clients are evicted entirely.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

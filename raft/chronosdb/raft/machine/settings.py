@@ -5,8 +5,6 @@ topics. Every Raft replica validates commands against these bounds, so all relea
 must agree on them. Topic settings are declared in `chronosdb.wire.topic_settings`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple, TypeAlias

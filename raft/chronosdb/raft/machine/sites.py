@@ -1,7 +1,5 @@
 """Where nodes run. The nodes of one machine fail together, and so do the machines of one rack."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, TypeAlias
 

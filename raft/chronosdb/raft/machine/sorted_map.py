@@ -1,7 +1,5 @@
 """An immutable map in key order, whose versions share most of their memory."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, islice

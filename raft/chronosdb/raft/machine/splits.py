@@ -5,8 +5,6 @@ belongs to one of the partitions `p`, `p + n`, `p + 2n` and so on, which all beg
 log of `p`. The nodes make the copies first. Only `CommitSplit` changes what clients see.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 from typing import Final

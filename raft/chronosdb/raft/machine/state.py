@@ -4,8 +4,6 @@ Any input yields a `Result` and leaves a valid state. Commands are validated bef
 changes, and time comes only from their timestamps. Values are immutable and shared with views.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The replicated state of topics and their partitions."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Immutable views of the cluster's metadata, safe to share between readers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum

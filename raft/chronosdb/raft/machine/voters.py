@@ -5,8 +5,6 @@ state machine when it commits. The two always agree, because the check depends o
 changes in the log.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from chronosdb.raft.limits import VOTERS_MAX

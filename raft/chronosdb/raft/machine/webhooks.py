@@ -1,7 +1,5 @@
 """The replicated records of webhooks. Their content is opaque to this package."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from types import MappingProxyType
 from typing import Any

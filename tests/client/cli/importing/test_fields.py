@@ -1,7 +1,5 @@
 """Parsing of the fields of an event file."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Reading of event files as editors, spreadsheets and databases save them."""
 
-from __future__ import annotations
-
 import csv
 import gzip
 import io

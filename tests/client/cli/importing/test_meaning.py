@@ -1,7 +1,5 @@
 """An import stores what its input means, or names the cause and the flag that settles it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Measures what a process holds, and judges whether that keeps growing."""
 
-from __future__ import annotations
-
 import re
 import statistics
 from collections import defaultdict

@@ -3,8 +3,6 @@
 Rolling restarts come at the end, because a restart would hide a node's growth.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -3,8 +3,6 @@
 A planned restart repeats no job and fails no call (I44), and a success has its result (I45).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ Each activity gets the number of its round. Names contain that number, so that a
 by name and never cleaned grows.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from contextlib import suppress

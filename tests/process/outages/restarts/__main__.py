@@ -1,7 +1,5 @@
 """Judge I44: restart each node in turn under every kind of traffic, on real processes."""
 
-from __future__ import annotations
-
 import shutil
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """The manual's nginx and HAProxy in front of some machines, with only their addresses changed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The deployments in which the nodes are restarted."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 

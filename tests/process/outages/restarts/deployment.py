@@ -1,7 +1,5 @@
 """Starts a cell's machines, balancers and applications."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path

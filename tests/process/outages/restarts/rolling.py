@@ -1,7 +1,5 @@
 """Restarts each machine in turn as docs/upgrades.md says, and gathers the history."""
 
-from __future__ import annotations
-
 import ssl
 from collections import Counter
 from collections.abc import Sequence

@@ -1,8 +1,6 @@
 """The rules of I44: a planned restart repeats no job, spends no attempt, and leaves no stored
 request unanswered. In a cluster, it fails no request."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The native publisher. It goes round all partitions, and so measures how long each one pauses."""
 
-from __future__ import annotations
-
 import random
 from itertools import count, cycle, product
 

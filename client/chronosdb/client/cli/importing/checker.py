@@ -1,7 +1,5 @@
 """Validation of a whole event file without publishing it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.client.cli.exits import Failure

@@ -1,7 +1,5 @@
 """The steps and the output of `chronos publish --file`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from functools import partial
 from typing import Any

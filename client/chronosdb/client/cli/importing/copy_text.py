@@ -1,7 +1,5 @@
 """The text format of PostgreSQL's COPY, which has backslash escapes where CSV has quotes."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator

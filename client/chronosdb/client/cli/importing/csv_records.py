@@ -1,7 +1,5 @@
 """Conversion of tables, as spreadsheets and databases save them, to one JSON object per row."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

@@ -1,7 +1,5 @@
 """Reading of an event file or pipe in batches, off the event loop."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Parsing of one JSON object of an event file into an event."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Detection of an event file's format from its first lines."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

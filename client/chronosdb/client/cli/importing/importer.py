@@ -1,7 +1,5 @@
 """Batched publishing of an event file, with exact counts and handling of rejected records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """Splitting of JSON lines and JSON arrays into one record per event."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Final

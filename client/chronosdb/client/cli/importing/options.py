@@ -1,7 +1,5 @@
 """What the command line says about how to read an event file."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Decoding of an event file into text and lines, in bounded memory."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

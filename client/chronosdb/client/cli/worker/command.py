@@ -1,7 +1,5 @@
 """The options of `chronos worker`."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The health check and Prometheus metrics of `chronos worker --http`."""
 
-from __future__ import annotations
-
 import socket
 import socketserver
 import sys

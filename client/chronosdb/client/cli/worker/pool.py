@@ -4,8 +4,6 @@ It never imports the application, so it answers probes and signals whatever the 
 reports its status over a pipe, and drains when told to or when the parent is gone.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import multiprocessing

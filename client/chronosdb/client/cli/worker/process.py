@@ -1,7 +1,5 @@
 """One process of `chronos worker`: it loads the application, connects and runs its handlers."""
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import os

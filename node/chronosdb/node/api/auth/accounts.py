@@ -1,7 +1,5 @@
 """Changes to users and roles. Each is a compare-and-set in the metadata, and safe to retry."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

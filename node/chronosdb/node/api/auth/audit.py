@@ -1,7 +1,5 @@
 """The audit log: one JSON object per change or denial, on the logger `chronosdb.audit`."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """Verifies credentials, and ends sessions whose credentials or grants no longer hold."""
 
-from __future__ import annotations
-
 import hmac
 import math
 from typing import Final, TypeAlias

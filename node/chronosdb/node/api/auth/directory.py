@@ -1,7 +1,5 @@
 """An indexed snapshot of the users and roles in the metadata (no I/O)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.msgpack import Decoder

@@ -1,7 +1,5 @@
 """Reports the users whose token will soon expire."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.api.auth.accounts import Accounts

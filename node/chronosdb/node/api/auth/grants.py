@@ -1,7 +1,5 @@
 """The syntax and meaning of grants. A grant only allows; there are no deny rules."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple

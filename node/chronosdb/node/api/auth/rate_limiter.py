@@ -1,7 +1,5 @@
 """Rate limiting by key, with the generic cell rate algorithm."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keeps recurring schedules within the grants of the users who started them."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The authorization policy of one authenticated session."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, override
 

@@ -1,7 +1,5 @@
 """A partition's fired events as a log in position order, which is how Kafka clients see it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -10,8 +10,6 @@ So two kinds of record are stored elsewhere than it has asked:
 A topic that was never split stores every record where it was sent.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

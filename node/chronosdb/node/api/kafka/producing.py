@@ -1,7 +1,5 @@
 """The checks of a Kafka producer's batch, and the steps that follow its commit."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

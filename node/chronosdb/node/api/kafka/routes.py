@@ -1,7 +1,5 @@
 """The Kafka addresses of a cluster's nodes, and the leaders of its partitions."""
 
-from __future__ import annotations
-
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass

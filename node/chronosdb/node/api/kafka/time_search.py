@@ -5,8 +5,6 @@ timestamp is rarely much later than the firing, though. A search therefore begin
 events that fired at the wanted time, and skips the blocks whose highest timestamp it knows to be lower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, TypeAlias
 

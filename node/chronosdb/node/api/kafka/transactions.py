@@ -5,8 +5,6 @@ partition's log holds the transaction's records and offsets until it ends. After
 takes them to their partitions, which therefore never see an open or aborted transaction.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Operations that manage users, roles and grants."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.api.access import ACCOUNTS, ANONYMOUS, SESSION, Action, Resource

@@ -1,7 +1,5 @@
 """Operations that inspect, change and back up the cluster."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Operations that erase a key's events."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from chronosdb.node.api.access import Action

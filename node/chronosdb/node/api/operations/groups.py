@@ -1,7 +1,5 @@
 """Operations that manage consumer groups and dead letters."""
 
-from __future__ import annotations
-
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import BaseSession

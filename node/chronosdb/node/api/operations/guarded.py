@@ -1,7 +1,5 @@
 """The operation that publishes an event on the conditions of a guard."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

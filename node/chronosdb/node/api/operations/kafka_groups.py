@@ -6,8 +6,6 @@ needs `consume` on the group in every topic that a member subscribes to.
 Only `find_coordinator` and `committed_offsets` work on nodes other than the group's coordinator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Operations of transactional Kafka producers. They need `publish` on at least one topic."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

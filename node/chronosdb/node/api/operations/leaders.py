@@ -1,7 +1,5 @@
 """The operation that runs any declared request on its partition's leader."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 from msgspec.structs import replace

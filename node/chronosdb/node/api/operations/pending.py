@@ -1,7 +1,5 @@
 """Requests that list, count and change one partition's pending events."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.api.access import Action

@@ -3,8 +3,6 @@
 They have no native request, so the schemas of their arguments are defined here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

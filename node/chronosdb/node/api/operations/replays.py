@@ -1,7 +1,5 @@
 """Operations that replay stored events."""
 
-from __future__ import annotations
-
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation

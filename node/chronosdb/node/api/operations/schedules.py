@@ -1,7 +1,5 @@
 """Operations that manage recurring schedules."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from chronosdb.node.api.access import (

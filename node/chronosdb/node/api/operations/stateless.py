@@ -1,7 +1,5 @@
 """Operations for clients that keep no connection to partition leaders. They work on any node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import cast
 

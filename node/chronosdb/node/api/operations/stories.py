@@ -1,7 +1,5 @@
 """Requests about fired events: their outcomes, their retries, and their withdrawal."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

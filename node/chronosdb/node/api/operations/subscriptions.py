@@ -1,7 +1,5 @@
 """Operations that consume events as a member of a group."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from chronosdb.node.api.access import Action, Kind, Resource

@@ -1,7 +1,5 @@
 """Operations that commit transactions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.common.json_payload import check_json_text

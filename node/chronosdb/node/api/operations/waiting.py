@@ -1,7 +1,5 @@
 """Operations that wait for a job's end."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, TypeAlias
 

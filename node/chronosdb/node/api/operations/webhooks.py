@@ -1,7 +1,5 @@
 """Operations that manage webhooks."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from chronosdb.node.api.access import ANONYMOUS, Action, Kind, Needs, Permission, Resource

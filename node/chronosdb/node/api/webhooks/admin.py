@@ -3,8 +3,6 @@
 The URL, timeout, concurrency and secrets are the webhook's own record. Everything else is its group's.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

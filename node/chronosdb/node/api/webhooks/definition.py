@@ -7,8 +7,6 @@ that backups leave out. A fingerprint tells whether a node has the right key.
 The secrets and header values that a user supplies are kept beside the definition too, in a `Vault`.
 """
 
-from __future__ import annotations
-
 import hmac
 from base64 import b64encode
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The rules that decide which origins and addresses a webhook may call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network

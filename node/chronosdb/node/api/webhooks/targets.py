@@ -5,8 +5,6 @@ knows the endpoint's state and counts its calls. During a failover two nodes may
 the group's leases still give each event to only one.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias

@@ -1,7 +1,5 @@
 """An audit of the partition logs that establishes which events were stored and fired."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count

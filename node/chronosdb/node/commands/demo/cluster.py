@@ -1,7 +1,5 @@
 """`chronos demo --cluster`: run `ClusterScenario` and report the results."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from dataclasses import asdict

@@ -3,8 +3,6 @@
 The nodes are subprocesses configured as by `chronos cluster init`. Only the public client is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The `chronos demo` command: choose the input, run the scenario and print the report."""
 
-from __future__ import annotations
-
 import datetime as dt
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A client-side record of publishes, deliveries and acks, used to check the guarantees."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A node subprocess that can be stopped, killed and restarted on the same address."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

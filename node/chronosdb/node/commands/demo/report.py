@@ -1,7 +1,5 @@
 """The demo's report, which checks client observations and partition logs against the guarantees."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final

@@ -3,8 +3,6 @@
 The node runs as a subprocess and is accessed only through the public client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The demo's displays: live on a terminal, plain lines in a pipe, and none with --json."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """The made-up workload of a web shop, which gives every view of the dashboard something to show."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from math import sin

@@ -1,7 +1,5 @@
 """The demo's input records, and how they are read from a log file with timestamped lines."""
 
-from __future__ import annotations
-
 import datetime as dt
 import gzip
 import re

@@ -1,7 +1,5 @@
 """Selects the demo's input records and compresses their timestamps into event due times."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise

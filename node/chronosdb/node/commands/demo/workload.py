@@ -1,7 +1,5 @@
 """The demo's default input: the cart reminders, auctions and payments of a made-up shop."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.commands.demo.sources import Entry, Twist

@@ -1,7 +1,5 @@
 """The table of routes of the API and the dashboard. A node imports it on first use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from functools import cache, partial

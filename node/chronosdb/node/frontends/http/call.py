@@ -1,7 +1,5 @@
 """The context of one API request, and helpers for running operations on many partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final

@@ -4,8 +4,6 @@ Input arrives through the poller, so a disconnect is noticed while a handler wai
 that arrive together run in the same pass of trio and share a commit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """The metric of the requests to the API and the dashboard."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Final
 

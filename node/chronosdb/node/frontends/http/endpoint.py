@@ -1,7 +1,5 @@
 """Declaration of API endpoints. Their type hints drive both validation and the OpenAPI document."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """One request and its response, as the routes see them with any version of HTTP."""
 
-from __future__ import annotations
-
 import re
 from abc import ABC, abstractmethod
 from collections import deque

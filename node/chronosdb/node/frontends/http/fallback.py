@@ -4,8 +4,6 @@ That is HTTP/2, and the loose HTTP/1.1 that releases have accepted: bare line fe
 and methods in lowercase. Hypercorn also answers malformed heads. It takes far more CPU time.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 A name means the same everywhere, unless an entry "Type.name" says otherwise.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.common.arguments import MODES

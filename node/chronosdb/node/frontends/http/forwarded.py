@@ -3,8 +3,6 @@
 It is signed with the secret that they share, so that no other process can claim a certificate.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Awaitable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The checks and response headers that protect the API and the dashboard."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from ipaddress import ip_address

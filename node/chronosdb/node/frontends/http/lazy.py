@@ -1,7 +1,5 @@
 """Loads the API on its first request, so that other nodes pay no startup time or memory for it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The JSON types that several endpoints share, and their conversion to and from stored values."""
 
-from __future__ import annotations
-
 from codecs import getincrementaldecoder
 from collections.abc import Collection
 from typing import Annotated, Any, Final, TypeAlias

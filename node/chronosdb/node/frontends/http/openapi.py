@@ -1,7 +1,5 @@
 """Generates the OpenAPI 3.1 document from the endpoints' types and docstrings."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Sequence
 from functools import cache, reduce

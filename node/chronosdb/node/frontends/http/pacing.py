@@ -5,8 +5,6 @@ small publish that has arrived whole is therefore decided on as it is read or ac
 task works on it. Other requests come to `HttpAdmission.decide` through `HttpAdmission.wait`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Mapping
 from enum import Enum, auto

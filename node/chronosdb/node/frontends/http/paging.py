@@ -4,8 +4,6 @@ A cursor holds each partition's resume point, so any node can serve the next pag
 partition continues at the point of the one that it was split from, whose log it began with.
 """
 
-from __future__ import annotations
-
 import heapq
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import deque

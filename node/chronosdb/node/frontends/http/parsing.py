@@ -5,8 +5,6 @@ Pipelined requests thus stay in the buffer until their turn, and a head that the
 still there for `fallback.py`. Nor can the parser skip a body, as it would after `Upgrade`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import lru_cache

@@ -3,8 +3,6 @@
 It describes the same API, and no value in it has a choice of types other than null.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The routes `/health` (liveness), `/ready` (readiness), `/in-sync` and `/metrics`."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import closing

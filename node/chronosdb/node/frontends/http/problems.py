@@ -1,7 +1,5 @@
 """Error responses in the format of RFC 9457."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any, Final
 

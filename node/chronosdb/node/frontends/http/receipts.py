@@ -4,8 +4,6 @@ A receipt holds the partition and the fields of a `Lease`, followed by a checksu
 The checksum also covers the group's name, so a damaged or misdirected receipt acks nothing.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from base64 import urlsafe_b64decode, urlsafe_b64encode

@@ -1,7 +1,5 @@
 """The refused events of a batch, which its error lists in `details.refused`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Serves one API request: login, limits, validation, the handler, and the response."""
 
-from __future__ import annotations
-
 import logging
 from codecs import BOM_UTF8
 from collections.abc import Mapping

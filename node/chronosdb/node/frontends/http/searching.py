@@ -1,7 +1,5 @@
 """Finds the events of a batch that contain a text, or whose job has a name."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

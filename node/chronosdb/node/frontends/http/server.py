@@ -1,7 +1,5 @@
 """The HTTP listener: accepts connections up to a limit, and runs their TLS handshakes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

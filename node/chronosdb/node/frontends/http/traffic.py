@@ -1,7 +1,5 @@
 """What a stop needs to know about the clients of a port: which are busy, and which have stalled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The supported Kafka APIs. Both dispatch and the ApiVersions response come from this list."""
 
-from __future__ import annotations
-
 from chronosdb.node.frontends.kafka import (
     config_admin,
     fetch,

@@ -1,7 +1,5 @@
 """The interface between a Kafka connection and the handlers of its requests."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """Bounded decompression of Kafka's four codecs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """DescribeConfigs, AlterConfigs and IncrementalAlterConfigs. Any node accepts them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """The text of Kafka's config values, and the integers that topic settings hold for them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ handling task, and no later request begins until then. Reading goes on meanwhile
 the next request, so that a disconnect ends a long poll.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress

@@ -3,8 +3,6 @@
 Only the first field of each is read, which is the same in all versions.
 """
 
-from __future__ import annotations
-
 from chronosdb.node.frontends.kafka.names import is_name
 from chronosdb.node.frontends.kafka.primitives import INT16, INT32, Reader
 from chronosdb.wire.errors import ProtocolError

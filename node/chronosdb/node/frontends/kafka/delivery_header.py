@@ -5,8 +5,6 @@ fetched record that has `chronos-` headers therefore ends with one more, which l
 `delay-ms=5000;event-id=a;`. A header that precedes it and is listed in it has had its effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The path of one Kafka request: its header, its handler and its response frame."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial

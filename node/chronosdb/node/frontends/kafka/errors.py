@@ -1,7 +1,5 @@
 """The translation of errors into Kafka's error codes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.frontends.kafka.schema import ErrorCode

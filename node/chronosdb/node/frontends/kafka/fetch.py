@@ -1,7 +1,5 @@
 """Fetch, ListOffsets and OffsetForLeaderEpoch. A Kafka offset is a position in fire order."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The creation of topics that a Metadata request names."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from itertools import islice

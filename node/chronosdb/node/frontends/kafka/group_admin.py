@@ -1,7 +1,5 @@
 """ListGroups, DescribeGroups and DeleteGroups. They cover Kafka groups, not native ones."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 

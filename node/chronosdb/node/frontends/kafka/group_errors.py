@@ -1,7 +1,5 @@
 """The error codes of the coordinators' APIs, which differ from those of Produce and Fetch."""
 
-from __future__ import annotations
-
 from chronosdb.node.api.kafka.values import GroupError
 from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.schema import ErrorCode

@@ -1,7 +1,5 @@
 """OffsetCommit, OffsetFetch and OffsetDelete."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """FindCoordinator and the classic group protocol: JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -1,7 +1,5 @@
 """DeleteRecords and DescribeLogDirs, which concern the partitions on this node."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

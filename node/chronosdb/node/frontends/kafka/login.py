@@ -1,7 +1,5 @@
 """Authentication of a Kafka connection, by SASL/PLAIN or by its TLS certificate."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

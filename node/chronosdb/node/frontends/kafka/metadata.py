@@ -1,7 +1,5 @@
 """The APIs that describe brokers, topics, partition leaders and reassignments."""
 
-from __future__ import annotations
-
 from typing import Final
 from uuid import UUID
 

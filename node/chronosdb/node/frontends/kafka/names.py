@@ -4,8 +4,6 @@ A group id is any text. One that is no valid name keeps its valid beginning, so 
 prefix still covers it. The rest is escaped, or hashed if the name would be too long.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import blake2b
 from typing import Final

@@ -1,7 +1,5 @@
 """Kafka's integer encodings, and a reader that checks every length against its input."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Produce."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from functools import partial

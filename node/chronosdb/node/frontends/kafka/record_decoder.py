@@ -1,7 +1,5 @@
 """The conversion of a produced record batch into events."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from hashlib import blake2b

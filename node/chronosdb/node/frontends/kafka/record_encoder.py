@@ -3,8 +3,6 @@
 Fields are encoded a column at a time, which keeps the loops over events in C.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

@@ -6,8 +6,6 @@ Varints in a record are zigzag-encoded: a length n is stored as 2n, and null (-1
     headers = count | (name | value)[count]          key, value, name = length | bytes
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeAlias

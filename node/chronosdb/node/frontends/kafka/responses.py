@@ -1,7 +1,5 @@
 """The responses of one Kafka connection, which leave in the order of their requests."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

@@ -8,8 +8,6 @@ keys that the version lacks are ignored, and omitted fields get their default, o
 fields are optional by definition; they are skipped when decoding and never sent.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import struct
 from collections.abc import Callable

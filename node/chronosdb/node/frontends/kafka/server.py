@@ -1,7 +1,5 @@
 """The Kafka listener: accepts connections up to a limit."""
 
-from __future__ import annotations
-
 import logging
 
 import trio

@@ -1,7 +1,5 @@
 """CreateTopics, DeleteTopics and CreatePartitions. Any node accepts them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The translation between Kafka's topic configs and ChronosDB's topic settings."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

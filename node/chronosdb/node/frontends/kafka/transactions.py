@@ -3,8 +3,6 @@
 Only the versions before Kafka 4 are served, in which a client announces each transaction.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable
 from datetime import timedelta

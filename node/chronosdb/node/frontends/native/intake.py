@@ -1,7 +1,5 @@
 """A connection's part of the node's input budget: the large request that it is receiving."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """A connection's output queue. Adding never blocks, so event senders check `has_capacity` first."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

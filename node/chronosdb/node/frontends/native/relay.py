@@ -4,8 +4,6 @@ The entry node only copies bytes. The target authenticates, authorizes and times
 it does any other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The client listener: accepts connections up to a limit and keeps track of them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ events' calls tell these apart best. Without such calls a check may help, but ma
 pass it on. Where nothing tells them apart, the node waits for the outage to end, but not for ever.
 """
 
-from __future__ import annotations
-
 import math
 from enum import Enum, auto
 from typing import Final

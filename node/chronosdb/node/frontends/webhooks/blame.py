@@ -5,8 +5,6 @@ or responding with a status in `UNAVAILABLE`. The evidence is kept by *source*: 
 event itself if it has none. `attempt_rules` decides whether a failed call uses an attempt.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Hashable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The tasks that make a webhook's calls. They are reused, which costs less than one for each call."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The limits on the connections and memory of all webhooks of a node (no I/O)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The HTTP client of one webhook: which connection a request uses."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from typing import Final

@@ -1,7 +1,5 @@
 """Opens the connections of webhooks: to checked addresses only, or through the node's proxy."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A *check* is an OPTIONS request without an event or credentials. No endpoint has to answer it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.api.webhooks.targets import Target

@@ -1,7 +1,5 @@
 """Keeps the leases of a webhook's calls alive, and settles them in batches."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import defaultdict

@@ -4,8 +4,6 @@ A server that handles one request at a time stays busy with a bad event after th
 up on it. The calls that follow time out too, through no fault of their events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """One HTTP/1.1 connection to an endpoint, which takes a response only for the request that it follows."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple

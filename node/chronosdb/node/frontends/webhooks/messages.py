@@ -6,8 +6,6 @@ which is many times slower, reads any other response again from its start. If h1
 headers too, it gets them once more without the sloppy ones: the endpoint has still answered.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -4,8 +4,6 @@ Each failure that `blame` lays on the endpoint halves the concurrency, and answe
 endpoint that is down gets one probe at a time.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from email.utils import parsedate_to_datetime
 from typing import Final

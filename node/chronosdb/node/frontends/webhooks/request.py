@@ -1,7 +1,5 @@
 """The headers of a webhook request, signed as Standard Webhooks specifies (no I/O)."""
 
-from __future__ import annotations
-
 import hmac
 import json
 import re

@@ -1,7 +1,5 @@
 """The sender of one webhook: pulls its group's events, posts each, and settles it by the result."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

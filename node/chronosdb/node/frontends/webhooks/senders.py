@@ -1,7 +1,5 @@
 """Runs a sender for each webhook that is assigned to this node."""
 
-from __future__ import annotations
-
 import logging
 import math
 import ssl

@@ -1,7 +1,5 @@
 """What the result of a request says about who produced it (no I/O)."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ holds a node lease. Membership is in memory, and a coordinator that stops or is 
 on. After a crash, the members join again and resume from their committed offsets.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial

@@ -8,8 +8,6 @@ A method either raises `GroupError` or calls its `respond` callback once, possib
 Callers pass a monotonic time as `now_s`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

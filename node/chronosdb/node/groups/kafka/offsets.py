@@ -5,8 +5,6 @@ log. Replication, backups, retention and lag therefore treat it like any other c
 records that the group exists, at its first commit to a topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import partial

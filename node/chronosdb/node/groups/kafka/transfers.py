@@ -4,8 +4,6 @@ A member that has to join again cannot commit the record in its hands, which is 
 A transfer may fail, as to a node of 0.11.0 or earlier. The group then forms again, as after a crash.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """The arguments, results and errors of operations on Kafka consumer groups."""
 
-from __future__ import annotations
-
 from enum import StrEnum, auto
 from typing import Annotated, Final, Protocol, TypeAlias
 

@@ -1,7 +1,5 @@
 """Acks and delays of pulled events, whose clients all share one member of their group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from chronosdb.node.partition.delivering.group import FORMER_HOLDER, Group

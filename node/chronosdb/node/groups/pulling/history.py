@@ -1,7 +1,5 @@
 """Each worker's latest pull, so that its events can be taken back if the response was lost."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple

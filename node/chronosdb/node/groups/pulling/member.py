@@ -4,8 +4,6 @@ A pulling client has no connection, so its lease ends only at its request or by 
 cooperative client, the timeout stands for a crash, to which the rules in `sched.suspects` apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Self

@@ -7,8 +7,6 @@ leaders, so their number adds no traffic.
 A pull says which partitions it could not ask, and fails if it could ask none (guarantee I31).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable

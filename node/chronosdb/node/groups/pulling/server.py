@@ -1,7 +1,5 @@
 """The partition leader's side of pulling: one member per group, for as long as it is in use."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The subscription that all pulling clients of a group share, and which of them has each event."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Final, override

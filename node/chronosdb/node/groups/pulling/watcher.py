@@ -5,8 +5,6 @@ a long poll that ends when one of those may concern its worker. While this node 
 each leader twice a second, in one request for all groups and workers.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial

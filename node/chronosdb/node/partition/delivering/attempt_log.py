@@ -4,8 +4,6 @@ If the group keeps a history, each attempt gets a row in an ATTEMPTS record, whi
 its ack or its failure. A worker measures the times itself if it can. Otherwise those of its lease stand in, and a later report replaces them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeAlias, final
 

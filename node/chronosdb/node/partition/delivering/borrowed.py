@@ -8,8 +8,6 @@ to the partition that has the event; see `views/loans.py`.
 loans, `Group.leases` returns it in the queue's place, so callers need not know whose event they have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 

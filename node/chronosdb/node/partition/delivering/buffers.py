@@ -13,8 +13,6 @@ The rest ends as soon as it starts or finishes an event, or is idle. But it may 
 this group, because it has none of its events. So after a while it is sent one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """A queue of dead letters that wait to be published, compressed when it is long."""
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ state belongs to the committer. The dispatcher gets a turn when events become du
 it waits for can accept more, or an ack deadline passes.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

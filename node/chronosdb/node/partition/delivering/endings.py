@@ -1,7 +1,5 @@
 """Ends a group's leases without an ack, and reports what follows. No other code does that."""
 
-from __future__ import annotations
-
 import weakref
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

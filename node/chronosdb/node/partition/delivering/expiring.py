@@ -5,8 +5,6 @@ hold up no other event, but can be revived. That is not logged, because the next
 them expired too.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

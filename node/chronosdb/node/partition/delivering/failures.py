@@ -1,7 +1,5 @@
 """Writes FAILURE records, which tell an operator why deliveries failed. Delivery never reads them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ before. An ack for one of the old events must not settle the new one, so the for
 that deliveries carry.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 #: A fork moves the `since_ms` that consumers see back by at most this much.

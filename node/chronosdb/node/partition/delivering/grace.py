@@ -17,8 +17,6 @@ If two members report one event, the first keeps it, unless the second is still 
 later attempt.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ A delivery carries its group's `generation`, which the consumer returns (0 if un
 that field `since_ms`. A request with an outdated generation has no effect.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

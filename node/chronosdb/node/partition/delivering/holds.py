@@ -1,7 +1,5 @@
 """The one answer to whether a group may be sent events now, and if not, why."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import StrEnum
 

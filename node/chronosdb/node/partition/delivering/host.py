@@ -1,7 +1,5 @@
 """The services that a dispatcher gives its groups."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 

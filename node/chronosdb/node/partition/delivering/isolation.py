@@ -6,8 +6,6 @@ event. So they get at most half of a group's members, and empty ones first. The 
 queue, where later events pass them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Final

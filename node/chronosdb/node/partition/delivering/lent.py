@@ -5,8 +5,6 @@ count against limits and show as running, until the parent says how the real lea
 usual rules then apply to that end; see `views/loans.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ A member keeps the events that it is sent in a buffer until a handler is free. A
 member can be asked to hand buffered events back, so that an idle member can run them instead.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """What each mode of a group means for its deliveries."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from chronosdb.sched import FairQueue, GroupQueue, KeyedQueue

@@ -4,8 +4,6 @@ All partitions that deliver to the same members use one pool. No operation visit
 delivery costs the same in a group of any size.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """The reasons for which a lease ends without an ack; see `endings.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ them, and renews it with `surrender` and `accept`. `chronosdb.sched.quota` expla
 and slots.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

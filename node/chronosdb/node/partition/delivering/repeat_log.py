@@ -5,8 +5,6 @@ a flood of nacks cannot hide a lost worker. Leases know only positions, so the i
 and only for the lines that are printed.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Counts and reports one partition's started jobs that will run again (guarantee I41)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Writes a group's ROSTER records; see `grace.py`. Changes that come together share a record."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from itertools import islice

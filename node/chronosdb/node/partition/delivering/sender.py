@@ -4,8 +4,6 @@ An event is undeliverable if it has expired, or is meant for another group. That
 it has been read, so such events are leased like any other, and are then ended without being sent.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress

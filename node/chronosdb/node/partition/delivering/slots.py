@@ -11,8 +11,6 @@ where members share a partition. A member then keeps the best speed that it has 
 burst finds it ready, until it has to hand events back; see `buffers.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Final

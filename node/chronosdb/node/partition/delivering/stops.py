@@ -6,8 +6,6 @@ again whenever it resumes the lease. An ack still counts, because the handler ma
 After any other end of the lease, the event is settled instead of being retried or dead-lettered.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

@@ -16,8 +16,6 @@ events that no queue knows of. A request to withdraw such an event is refused, f
 timeout.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Events are located by their offsets. Failure texts and transactions' effects are
 log, because no view remembers them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

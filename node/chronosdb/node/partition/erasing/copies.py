@@ -10,8 +10,6 @@ progress, and it changes with the file, by one rename. A segment that comes back
 another replica or a repair, is therefore cleaned again.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final

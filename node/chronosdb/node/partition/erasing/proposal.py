@@ -1,7 +1,5 @@
 """The proposal that erases events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ The steps are ordered so that nothing brings the bytes back, and a pass may be r
 5. Have the view store drop its old versions of the outbox, and record the progress.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import closing

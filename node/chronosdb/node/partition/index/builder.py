@@ -1,7 +1,5 @@
 """Building an index file from a range of the log, in short steps that a worker thread runs."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from typing import Final

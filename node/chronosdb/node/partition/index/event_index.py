@@ -5,8 +5,6 @@ indexer rebuilds the file. Only the event loop changes the tuple of files, and i
 tuple, so that threads can read it without a lock.
 """
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator

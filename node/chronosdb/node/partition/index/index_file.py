@@ -6,8 +6,6 @@ event costs three small reads: its entry number, its index entry and its body.
 The file is immutable, and any thread may read it. Every entry and body is verified when it is read.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from bisect import bisect_right

@@ -4,8 +4,6 @@ Followers run it too, so that a new leader starts with a complete index. It neve
 and it gives disk space back before the logs run out of it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from itertools import islice

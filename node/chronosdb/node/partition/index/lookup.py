@@ -4,8 +4,6 @@ Long ranges of consecutive offsets are read straight from the log. Scattered off
 through the index files, falling back to the log where a file is missing or corrupt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

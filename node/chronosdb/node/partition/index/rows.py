@@ -3,8 +3,6 @@
 A row has two parts: a fixed-width index entry, and the event's body as a `bytes` object.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """The event loop's access to stored events: from the cache at once, from disk in a worker thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from copy import copy

@@ -5,8 +5,6 @@ chunks that double in size as the group consumes them. An event to retry is read
 due.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 

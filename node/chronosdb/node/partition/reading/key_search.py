@@ -1,7 +1,5 @@
 """Keeps a replica's key index up to date, and searches it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Loads the keys and the events of a keyed or fair consumer group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final

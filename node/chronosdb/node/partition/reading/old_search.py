@@ -1,7 +1,5 @@
 """Looks up old events by id, also those for which no checkpoint has stored an entry yet."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias

@@ -3,8 +3,6 @@
 It is only an optimization. An event that it missed is read when a group needs it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The memory and threads that all readers of a node share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final

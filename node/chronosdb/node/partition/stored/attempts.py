@@ -1,7 +1,5 @@
 """The body of an ATTEMPTS record: attempts that have ended, in a group that keeps a history."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple

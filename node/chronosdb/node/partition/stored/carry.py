@@ -12,8 +12,6 @@ Body, little-endian, no padding (r runs of consecutive offsets, n events in all)
 Runs ascend by offset and do not overlap. Events are in the order of their runs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ Ranges overlap only if retention was interrupted. Rows of deleted records are ig
 threads also read the index.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator

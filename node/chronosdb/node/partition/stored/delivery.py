@@ -1,7 +1,5 @@
 """Building the columnar `Deliver` frames that send stored events to consumers."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

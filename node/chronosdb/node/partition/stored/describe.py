@@ -1,7 +1,5 @@
 """Readable descriptions of log records, for `chronos log dump`."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

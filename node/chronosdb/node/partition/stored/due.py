@@ -1,7 +1,5 @@
 """A batch of event offsets and their due times, stored as two parallel arrays."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias

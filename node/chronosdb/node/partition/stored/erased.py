@@ -4,8 +4,6 @@ An erased event keeps its offset, position, id, key and times. Readers get it wi
 without headers and payload. In the log it has the flag, and zeros in place of both.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Container, Iterable
 

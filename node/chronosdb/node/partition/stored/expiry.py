@@ -1,7 +1,5 @@
 """Filtering expired events out of deliveries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from chronosdb.node.partition.stored.reader import Slice

@@ -6,8 +6,6 @@ order, and is bisected. Only an event that was moved into the past needs a scan,
 move.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """HIDE records, with which a partition gives up the events that a split has moved to others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ A compaction restates all positions below its `end` in consecutive records, whic
 previous compaction's. The events themselves are in CARRY records.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Finds the events that the last compaction kept, by position. Worker threads read it too."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ the times that a client gives or gets must be converted. Due times and expiries 
 they are always the clock's.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final, NamedTuple
 

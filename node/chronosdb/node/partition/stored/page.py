@@ -1,7 +1,5 @@
 """Pages: events that were read from anywhere in the log, as one batch in the order requested."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from functools import partial
 from itertools import pairwise

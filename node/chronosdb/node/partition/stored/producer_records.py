@@ -4,8 +4,6 @@ HOLD records collect a transaction's entries. The PRODUCERS record that ends it 
 the outbox or drops them, so one record decides the whole transaction (guarantee I20).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ One cache per node keeps the records that were written or read last. The event l
 (`CachedRecords`); worker threads also read the log (`EventReader`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

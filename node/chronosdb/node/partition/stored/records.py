@@ -39,8 +39,6 @@ A record's `ts_ms` is the log time at which it was appended. It gives the `publi
 and the fire time of its positions.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable, Iterator, Sequence

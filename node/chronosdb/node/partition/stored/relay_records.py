@@ -4,8 +4,6 @@ The *source* partition logs ENQUEUE with the transaction. The *target* logs RECE
 the effects. The source then logs RELAYED, and forgets them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 

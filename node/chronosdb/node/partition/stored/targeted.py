@@ -5,8 +5,6 @@ the group and the original id. It is stored, deduplicated and retained like any 
 delivery differs: the named group receives the original id and headers, and other groups skip it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby, starmap
 from operator import attrgetter

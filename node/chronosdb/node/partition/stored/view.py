@@ -1,7 +1,5 @@
 """The interface of a view: one part of the state that a partition derives from its log."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -9,8 +9,6 @@ that meets it, which is the pass that removes the key's earlier values. A reader
 those values therefore has that long to reach the tombstone.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The limits that retention and compaction enforce."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

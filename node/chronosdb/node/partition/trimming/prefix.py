@@ -8,8 +8,6 @@ If disk space may be too short, the total size is checked before anything is cop
 stopped halfway would use space and free none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple

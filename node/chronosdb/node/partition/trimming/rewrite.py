@@ -4,8 +4,6 @@ These requests are never batched with other writes. Each copy therefore reflects
 in the log.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np

@@ -3,8 +3,6 @@
 The leader decides, and writes a SEAL record, so that all replicas end the segment at the same LSN.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.partition.stored.carry import Carry

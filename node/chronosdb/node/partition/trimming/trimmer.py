@@ -13,8 +13,6 @@ An interrupted attempt starts again from step 1. The only cost is disk space. On
 follows step 4. Each pass begins by sealing the open segment if that is due (`sealing.py`).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

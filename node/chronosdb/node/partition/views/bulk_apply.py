@@ -4,8 +4,6 @@ Among these records, only a firing depends on another: on its event's publish. S
 kind by kind. The result is that of `PartitionState.apply` for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, final
 

@@ -8,8 +8,6 @@ Checkpoint n therefore writes link n and deletes link n - 1; the first also writ
 stays. A lost checkpoint leaves its predecessor's link behind, or, if it was the first, no link 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 from typing import Final

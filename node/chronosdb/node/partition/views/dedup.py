@@ -9,8 +9,6 @@ Ids applied since the last checkpoint are in memory; older ones are in tables (`
 Client-generated ids ascend, so ids above the highest saved one skip the tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice

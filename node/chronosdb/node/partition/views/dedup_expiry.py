@@ -5,8 +5,6 @@ expired ones from the log. Each checkpoint covers a limited stretch. This keeps 
 which matters because new ids pile up in memory while a checkpoint runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

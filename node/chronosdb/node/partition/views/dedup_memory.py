@@ -1,7 +1,5 @@
 """A node's memory budget for its dedup indexes: Bloom filters, and ids awaiting a checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final

@@ -9,8 +9,6 @@ CANCEL and MOVE records do not say when their events were due. A checkpoint ther
 due minute of each new event that is still pending, in blocks of consecutive offsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache, cached_property, partial

@@ -1,7 +1,5 @@
 """The jobs that were acked before they started, and have neither reported an end nor been lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ under the LSN of its last record, and the span is read again when the window has
 Only the union of the saved spans stays in memory.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final

@@ -6,8 +6,6 @@ can be used twice only if a node was silently restored to older data. Comparing 
 epoch's first record detects this.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

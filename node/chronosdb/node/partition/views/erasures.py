@@ -1,7 +1,5 @@
 """The events that were erased, and how far this replica has removed their bytes from its files."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Final, NamedTuple

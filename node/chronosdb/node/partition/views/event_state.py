@@ -1,7 +1,5 @@
 """The state of a stored event: pending, fired or cancelled."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from chronosdb.node.partition.views.timers import Timers

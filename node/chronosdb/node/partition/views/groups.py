@@ -1,7 +1,5 @@
 """The durable progress of a partition's consumer groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final

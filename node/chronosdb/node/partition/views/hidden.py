@@ -1,7 +1,5 @@
 """The events in a partition's log that a split has moved to other partitions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -8,8 +8,6 @@ All rows, and the catalog that describes them, are part of the checkpoint's atom
 therefore leaves nothing to repair, and merges resume where they were.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from math import ceil

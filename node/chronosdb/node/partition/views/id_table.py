@@ -7,8 +7,6 @@ The filter rules out about 99.85% of absent ids without a read.
 Tables are written and deleted in *pages*: up to 128 blocks, and one row with their filter lines.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A Bloom filter of a partition's key hashes, which rules out most keys without a read."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -12,8 +12,6 @@ A leader that was searched in vain also keeps a filter of its hashes in memory. 
 they are applied.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import compress, pairwise

@@ -5,8 +5,6 @@ event, its new partition therefore *lends* it to the parent until the lease ends
 that happened, and the lender asks for it. Both begin with the same LOANS record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 

@@ -8,8 +8,6 @@ regularly saves a sample of its uptime and its applied LSN. A record is at least
 sample taken after it. Downtime and lost samples can delay expiry, but never cause it early.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Final, NamedTuple
 

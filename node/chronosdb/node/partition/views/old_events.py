@@ -9,8 +9,6 @@ of finished events. Because entries come from the log, they also cover the event
 made unfinished again. While all groups keep up, nothing is read or stored.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

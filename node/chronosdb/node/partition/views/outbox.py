@@ -1,7 +1,5 @@
 """A partition's committed effects that other partitions have yet to confirm."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from typing import Final

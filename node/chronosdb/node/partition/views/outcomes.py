@@ -10,8 +10,6 @@ The attempts of a group that keeps a history have rows of the same kind, under a
 So do the notes on acked jobs that have not failed, so that a search for failures need not read them.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice

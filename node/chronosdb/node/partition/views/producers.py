@@ -1,7 +1,5 @@
 """The transactional Kafka producers that a partition coordinates, and their transactions."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final
 

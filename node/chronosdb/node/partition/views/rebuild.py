@@ -1,7 +1,5 @@
 """The progress of applying the log that a replica had when it was opened."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final, final
 

@@ -1,7 +1,5 @@
 """What a group's resets leave of its earlier outcomes. A reset undoes only those from its target on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

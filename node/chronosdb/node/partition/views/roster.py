@@ -1,7 +1,5 @@
 """The members that may hold leases of one group in one partition, as the log records them."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ one row per timer, so rows are decoded in bulk. From level 7, checkpoints move t
 sorted runs of `timer_runs.py`. Every function that takes the store does blocking I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ checkpoint atomically saves the state and the LSN applied so far. Recovery repla
 LSN, or from the first record if the checkpoint is unusable.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ A retried request gets its stored result instead of running again. A result is a
 in the same way, under ids that their modules derive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -9,8 +9,6 @@ share of the pending ones, at a constant cost per cancel. Pruning and converting
 each within a checkpoint's atomic write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A node's memory budget for timing wheels, shared equally among its partitions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.partition.views.dedup_memory import DedupMemory

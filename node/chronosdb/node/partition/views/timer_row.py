@@ -5,8 +5,6 @@ minimum, in the narrowest integer type that fits. A timer then typically takes 6
 16. Size matters because LevelDB compaction rewrites each value about ten times.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -9,8 +9,6 @@ Pages never change. They are written atomically with the catalog that lists them
 nothing to repair. A timer can be in two runs at once; readers drop the duplicate.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections import defaultdict

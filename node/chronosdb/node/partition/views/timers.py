@@ -8,8 +8,6 @@ A cancelled or rescheduled timer stays in the wheel, and on disk until it is pru
 when it comes due: `pending` and `rescheduled` are authoritative.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager

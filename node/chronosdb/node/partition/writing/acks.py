@@ -1,7 +1,5 @@
 """Acknowledgement levels, and the committer's interface to replication."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from typing import Protocol

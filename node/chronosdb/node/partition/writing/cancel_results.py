@@ -5,8 +5,6 @@ cancelled already changes nothing, but stores a result too, which the undo respe
 for the dedup window, which is also how long an event can be restored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import NamedTuple, TypeAlias

@@ -4,8 +4,6 @@ The committer both decides these requests and fires events, so the two cannot ra
 written to the log first wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple

@@ -7,8 +7,6 @@ Ids and timers stay in memory until they are saved. When checkpoints fall too fa
 (`is_lagging`), a leader refuses publishes and a follower pauses applying.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Limits how many partitions close at the same time, when a node stops or a topic is deleted."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ Adjacent publishes of one event are combined before they are validated against t
 state (`gather_singles`), so that they share that work too. Others are merged afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, TypeAlias

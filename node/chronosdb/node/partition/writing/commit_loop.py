@@ -12,8 +12,6 @@ their entries in the journal are deleted.
 Each log's `LogWriter` decides which records go through the journal.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

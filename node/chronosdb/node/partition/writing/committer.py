@@ -11,8 +11,6 @@ disk: slow reads, direct writes and deletions. The first failed write or sync st
 (guarantee I15).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

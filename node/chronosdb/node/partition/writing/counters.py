@@ -4,8 +4,6 @@ Counters are updated once per record or frame, never per event. Partitions share
 event loop may update them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum

@@ -5,8 +5,6 @@ personal data, and does not pass to a restored copy. It lasts for the dedup wind
 the longest wait.
 """
 
-from __future__ import annotations
-
 from chronosdb.node.partition.views.stored_results import DEADLINE_PREFIX
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft

@@ -1,7 +1,5 @@
 """Turns proposals and due timers into a write group. Nothing is written or answered here."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

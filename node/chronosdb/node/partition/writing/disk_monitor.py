@@ -1,7 +1,5 @@
 """The speed and the state of the disk, as one writer sees them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from math import inf

@@ -8,8 +8,6 @@ A request can be stored well after it was *called*, for example after retries. A
 fired meanwhile, but was pending at the call, may then still count as pending; see `FiredEvents`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias
 

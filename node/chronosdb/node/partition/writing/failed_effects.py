@@ -1,7 +1,5 @@
 """Dead letters for committed effects that can no longer be applied."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final

@@ -1,7 +1,5 @@
 """What a write needs to know and report about the fired events that have its ids."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """The proposal behind a publish with a `guard`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import override
 

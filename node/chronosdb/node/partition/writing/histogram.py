@@ -1,7 +1,5 @@
 """A histogram with fixed bucket bounds."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 

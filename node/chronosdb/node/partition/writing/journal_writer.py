@@ -5,8 +5,6 @@ to the page cache itself and the kernel syncs the file, but only while recent co
 disk is working.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from math import inf
 from typing import Final, final

@@ -1,7 +1,5 @@
 """Records the seconds in which a node itself delayed events."""
 
-from __future__ import annotations
-
 from collections import deque
 from math import floor
 from typing import Final, final

@@ -1,7 +1,5 @@
 """Topic limits on scheduling delay and on the number of pending events."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -5,8 +5,6 @@ had fired under its id when it was stored. An event can be reached for as long a
 have known it, and its link lasts at least as long. Links need feature level 5.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import TypeAlias

@@ -4,8 +4,6 @@ Loading starts when the wheel is half empty. If the loader falls behind, `Timers
 synchronously, so no timer is missed.
 """
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.partition.views.hidden import SPLIT_OPENING_S

@@ -5,8 +5,6 @@ of other partitions. If the journal cannot take them, the caller awaits a *direc
 appends them to the log's own files and syncs those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The proposal that stores a Kafka group's committed offset."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from chronosdb.node.partition.stored import records

@@ -4,8 +4,6 @@ An unanswered proposal is in one of three places: the queue, the write group und
 or, if it is committed but asks for all replicas, the committer's `_deferred`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, final

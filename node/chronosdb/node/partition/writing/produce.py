@@ -8,8 +8,6 @@ numbers of all its partitions, and uses them for other records. Such a batch is 
 result has the digest in its id, so a retry of either batch is a duplicate.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The decisions of a Kafka transaction coordinator. Each returns the record to write, if any."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum, auto
 from itertools import islice

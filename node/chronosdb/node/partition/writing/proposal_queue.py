@@ -1,7 +1,5 @@
 """The queue of proposals that wait for a partition's next write group."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import inf

@@ -4,8 +4,6 @@ Each implements `Proposal` of `staging.py`. The committer calls `decide` to get 
 perhaps more than once, and later calls either `committed` or `refused`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The proposal behind a publish with `replace` or `if_pending`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import override

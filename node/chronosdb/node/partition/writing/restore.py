@@ -1,7 +1,5 @@
 """The proposal that stores cancelled events again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

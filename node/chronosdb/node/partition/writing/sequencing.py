@@ -1,7 +1,5 @@
 """Refuses the publishes that were sent behind a refused one, so that none overtakes it (I6)."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final

@@ -5,8 +5,6 @@ staged by earlier requests. The request is then told its outcome exactly once: `
 on success, and `refused` on failure.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Gives new records their log time; see `stored/log_time.py`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Each writes one record, because any prefix of a write group can survive a crash (guarantee I20).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple, override

@@ -1,7 +1,5 @@
 """Capped exponential backoff."""
 
-from __future__ import annotations
-
 
 class Backoff:
     """Delays between retries, which start at `first_s` and double up to `max_s`."""

@@ -9,8 +9,6 @@ suspend, every waiter wakes and rechecks the time. A step back therefore only le
 (guarantee I17).
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Cheap waits for periodic tasks, whose wakeups take most of a quiet node's CPU time."""
 
-from __future__ import annotations
-
 import trio
 
 from chronosdb.node.runtime.concurrency.signal import Signal

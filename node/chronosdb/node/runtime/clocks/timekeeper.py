@@ -15,8 +15,6 @@ not yet lasted for `trust_after_ms` of uptime. Downtime counts as a move forward
 that is wrong at boot looks the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated, Final, NamedTuple, TypeAlias, final

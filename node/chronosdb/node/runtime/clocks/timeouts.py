@@ -1,7 +1,5 @@
 """Timeouts of one length for many waits, which cost far less than a cancel scope for each."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A limit on concurrent requests, of which no single lane can use all."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 from typing import Final, final

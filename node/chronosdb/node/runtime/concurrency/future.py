@@ -1,7 +1,5 @@
 """A minimal future, for awaiting callback-based operations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -1,7 +1,5 @@
 """Locks that trio lacks: one for callbacks, and one per key."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Hashable
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A cancel scope for a task that runs many short blocks, of which few are cancelled."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import final
 

@@ -1,7 +1,5 @@
 """The cheapest way for a callback to wake a task."""
 
-from __future__ import annotations
-
 import trio
 
 

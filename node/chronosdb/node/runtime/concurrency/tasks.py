@@ -1,7 +1,5 @@
 """Running one function on many items concurrently."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain, islice
 

@@ -4,8 +4,6 @@ A kernel worker makes the same call as fdatasync(2), and then signals an eventfd
 process takes part, so nothing competes for the GIL, and a sync that hangs blocks nothing.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

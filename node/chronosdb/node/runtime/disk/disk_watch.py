@@ -3,8 +3,6 @@
 A histogram of finished fsyncs shows nothing while a disk hangs, so each call is noted as it begins.
 """
 
-from __future__ import annotations
-
 import operator
 from collections import deque
 from collections.abc import Callable, Sequence

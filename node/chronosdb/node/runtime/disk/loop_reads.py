@@ -9,8 +9,6 @@ The results of earlier reads are kept between attempts, so each attempt gets fur
 however slow the disk or the CPU is.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, final

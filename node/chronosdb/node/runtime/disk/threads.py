@@ -7,8 +7,6 @@ Besides calls from tasks, the pool serves two needs of callbacks: the journal's 
 reads that `loop_reads.py` describes.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import queue

@@ -6,8 +6,6 @@ linked list, and each reader points to the last write that it has seen. Nothing 
 older entries, so they are freed as soon as no unfinished reader needs them.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence

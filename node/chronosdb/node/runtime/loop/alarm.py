@@ -1,7 +1,5 @@
 """Sub-millisecond wakeups for the driver, since epoll rounds its timeout up to milliseconds."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -18,8 +18,6 @@ trio's wakeups.
 Under a plain `trio.run`, as in simulations, tasks make the same calls; see `Clock.drive`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

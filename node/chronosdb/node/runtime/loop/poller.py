@@ -5,8 +5,6 @@ a small request. Here sockets stay registered in a second epoll instance. The dr
 instance, or a single task does if there is no driver.
 """
 
-from __future__ import annotations
-
 import select
 import selectors
 from collections.abc import Callable

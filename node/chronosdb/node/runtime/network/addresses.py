@@ -1,7 +1,5 @@
 """Parsing of peer addresses."""
 
-from __future__ import annotations
-
 
 def split_address(address: str) -> tuple[str, int]:
     """Split "host:port" or "[v6]:port" into host and port; raise OSError if it is malformed."""

@@ -1,7 +1,5 @@
 """A connection's input, which arrives while the connection's task does other work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, final
 

@@ -1,7 +1,5 @@
 """Passes accepted connections to another process, as descriptors over a Unix socket."""
 
-from __future__ import annotations
-
 import array
 import logging
 import socket

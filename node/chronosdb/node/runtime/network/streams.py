@@ -5,8 +5,6 @@ both. They send and receive without resuming a task. They also call recv only on
 readable, whereas trio's streams first try a recv that usually finds no data.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

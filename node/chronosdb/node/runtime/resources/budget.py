@@ -11,8 +11,6 @@ The limit is enforced in three stages, so that a client that keeps up is served 
    has waited for long, so are those that *give way*: readers that take long over one response.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

@@ -1,7 +1,5 @@
 """Finds the CPUs and the memory that this process may use."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

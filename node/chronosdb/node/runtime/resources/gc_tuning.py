@@ -6,8 +6,6 @@ go, such as connections and partitions, must leave no reference cycle behind; th
 that, and `heap_watch.py` bounds the cost of one that is missed.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import weakref

@@ -11,8 +11,6 @@ survivors of a slow collection are therefore frozen, and later ones skip them. F
 become garbage too, so all are scanned again if the heap has doubled in spite of the collections.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import logging

@@ -1,7 +1,5 @@
 """The process's limit on open files; every partition log and connection needs a descriptor."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import Final

@@ -16,8 +16,6 @@ gates and lanes take turns. What happens to a caller follows from its own lane a
 Costs are in units of one small native publish.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Hashable

@@ -4,8 +4,6 @@ A *turn* runs the callbacks that are ready, up to a limit on their number and th
 lets the event loop serve sockets and tasks between two turns, however long the queue is.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush

@@ -3,8 +3,6 @@
 They wait at a gate of their own, which can shed them. The router's queue would let all time out.
 """
 
-from __future__ import annotations
-
 from typing import Final, final
 
 import trio

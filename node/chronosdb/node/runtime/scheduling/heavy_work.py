@@ -12,8 +12,6 @@ Nothing waits for the node to be idle, so all work finishes under any load. A st
 disk does not hold up the next.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf

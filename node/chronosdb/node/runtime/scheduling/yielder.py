@@ -4,8 +4,6 @@ This is for the status and the metrics. They read only memory, and must answer i
 heavy work is queued, so they take no steps of `HeavyWork`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import trio

@@ -1,7 +1,5 @@
 """`manage.py chronos_worker`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import platform

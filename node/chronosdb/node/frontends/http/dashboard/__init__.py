@@ -1,7 +1,5 @@
 """Serves the dashboard's static files. The page gets all its data from the JSON API."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from functools import partial

@@ -1,7 +1,5 @@
 """Endpoints for the caller's identity and the cluster's status."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.api.access import ANONYMOUS

@@ -1,7 +1,5 @@
 """Endpoints that pull events and then ack, nack, release or extend them, each on any node."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType

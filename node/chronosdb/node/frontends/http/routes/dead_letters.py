@@ -1,7 +1,5 @@
 """Endpoints that list, retry and purge dead letters."""
 
-from __future__ import annotations
-
 import re
 from array import array
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Endpoints that erase a key's events, and tell when their bytes have left the disks."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from msgspec.structs import asdict

@@ -1,7 +1,5 @@
 """Endpoints that get, cancel and reschedule an event by its id; see `chronosdb.wire.routing`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

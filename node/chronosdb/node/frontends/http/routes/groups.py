@@ -1,7 +1,5 @@
 """Endpoints that manage consumer groups."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta

@@ -3,8 +3,6 @@
 A key can be in any partition, so all that may have it are asked; see `chronosdb.wire.routing`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from typing import Any, Final

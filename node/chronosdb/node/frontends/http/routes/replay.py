@@ -1,7 +1,5 @@
 """The endpoint that replays stored events, page by page."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

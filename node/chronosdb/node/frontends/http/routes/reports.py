@@ -1,7 +1,5 @@
 """Endpoints with which a worker tells how far its jobs are, and how they have ended."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 from msgspec import Raw, field

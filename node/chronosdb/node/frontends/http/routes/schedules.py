@@ -1,7 +1,5 @@
 """Endpoints that manage recurring schedules."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final, Literal

@@ -1,7 +1,5 @@
 """Endpoints that tell what became of fired events in each group, and make retries due."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """The endpoint that counts fired events by the name of their job and by their outcome."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Annotated, Final
 

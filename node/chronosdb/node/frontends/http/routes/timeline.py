@@ -1,7 +1,5 @@
 """The endpoints behind the dashboard's first screen."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from chronosdb.node.api.operations.cluster import History

@@ -1,7 +1,5 @@
 """Endpoints that manage topics."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct, field

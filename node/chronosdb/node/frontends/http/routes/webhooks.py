@@ -1,7 +1,5 @@
 """Endpoints that manage webhooks."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated, Final
 
