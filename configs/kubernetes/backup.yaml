@@ -38,7 +38,7 @@ spec:
           containers:
             - name: backup
               # Replace with the image of the nodes.
-              image: localhost/chronosdb:0.12.0
+              image: localhost/chronosdb:0.13.0
               command: [chronos, backup, create, /var/lib/backups/current]
               env:
                 - {name: CHRONOS_SERVER, value: "chronosdb.chronosdb.svc:9000"}

@@ -78,7 +78,7 @@ spec:
       containers:
         - name: node
           # Replace with the image that you built and pushed.
-          image: localhost/chronosdb:0.12.0
+          image: localhost/chronosdb:0.13.0
           args: [--config, /etc/chronosdb/$(POD_NAME).toml, --log-format, json]
           lifecycle:
             # The Services stop sending connections to a pod only a moment after its deletion.

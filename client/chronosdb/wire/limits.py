@@ -3,6 +3,8 @@
 from typing import Final
 
 PROTOCOL_VERSION: Final = 2
+#: The feature level of the previous release. Nodes and clients work with none that supports less.
+OLDEST_LEVEL: Final = 9
 
 #: Excludes the four-byte length prefix.
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024

@@ -37,6 +37,8 @@ class FeatureLevel(IntEnum):
     V8 = 8
     #: Version 0.12.0.
     V9 = 9
+    #: Version 0.13.0.
+    V10 = 10
 
 
 #: The highest level that this version supports.
