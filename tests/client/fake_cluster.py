@@ -10,8 +10,7 @@ from chronosdb.client import Client, Seams, connect
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import NotLeader, Overloaded
-from chronosdb.wire.limits import PROTOCOL_VERSION
-from tests.client.fake_node import FakeNode, Member, Partition, Peer
+from tests.client.fake_node import FakeNode, Member, Partition, Peer, welcome
 from tests.client.virtual_time import both_backends_with
 
 NAMES = ("n1", "n2", "n3")
@@ -60,10 +59,8 @@ class ClusterNode(FakeNode):
         match message:
             case m.Hello():
                 peer.hello = message
-                welcome = m.Welcome(
-                    PROTOCOL_VERSION, "cluster", self.name, self.now_ms, 2**24, address(self.name)
-                )
-                peer.send(welcome)
+                here = address(self.name)
+                peer.send(welcome(node_id=self.name, server_ms=self.now_ms, address=here))
             case m.DescribeTopic():
                 self._topic(message.name)
                 peer.send(self._described(message.request, message.name))

@@ -1,7 +1,8 @@
 """An in-memory node with a real protocol session and scriptable faults.
 
 It provides the guarantees that the client relies on: one response per request, deduplication,
-ordered positions, leases that end with their connection, and credit limits.
+ordered publishes and positions, and credit limits. Leases end with their connection, as on a node
+without a reconnect grace. A consumer's test that scripts no fault uses `real_node` instead.
 """
 
 import math
@@ -10,30 +11,41 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import anyio
 from anyio.abc import ByteStream, TaskGroup
 from anyio.streams.buffered import BufferedByteStream
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 from anyio.streams.stapled import StapledObjectStream
+from msgspec.structs import replace
 
 from chronosdb.client import Client, Event, Seams, Subscription, connect
+from chronosdb.client.consuming.runs import encode_runs, runs_of
 from chronosdb.client.runtime.background import background_tasks
+from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wire import BatchBuilder, EventBatch, Role, Row, Session, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotFound
+from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotFound, Overloaded
 from chronosdb.wire.limits import PROTOCOL_VERSION
+from chronosdb.wire.messages.events import OUT_OF_ORDER
 from tests.client.virtual_time import both_backends_with
 
 M = TypeVar("M", bound=m.Message)
 
 #: A handler that replaces the node's next response to a message type.
 Script: TypeAlias = Callable[["Peer", m.Message], None]
+AboutLeases: TypeAlias = m.Nack | m.Claim | m.Release | m.Extend
 
 WALL_MS = 1_700_000_000_000
 CUT = 100
+
+
+def welcome(**changed: Any) -> m.Welcome:
+    """Return the Welcome of a standalone node of this release, with some fields overridden."""
+    usual = m.Welcome(PROTOCOL_VERSION, "cluster", "node", WALL_MS, 2**24, "", int(LATEST_LEVEL))
+    return replace(usual, **{"relayed_by": "", **changed})
 
 
 @dataclass
@@ -108,6 +120,8 @@ class Peer:
     def __init__(self, node: FakeNode, out: MemoryObjectSendStream[bytes]) -> None:
         self.node = node
         self.hello: m.Hello | None = None
+        #: The topic, partition, stream and sequence of each `PublishInOrder` that was stored.
+        self.stored: set[tuple[str, int, int, int]] = set()
         self._session = Session(Role.SERVER)
         self._out = out
 
@@ -169,7 +183,7 @@ class FakeNode:
         return BufferedByteStream(StapledObjectStream(to_node, from_node))
 
     def script(self, kind: type[m.Message], *scripts: Script) -> None:
-        """Replace the next answers to messages of `kind`."""
+        """Replace the next answers to messages of `kind`, including its variants."""
         self._scripts[kind].extend(scripts)
 
     def got(self, kind: type[M]) -> list[M]:
@@ -201,7 +215,7 @@ class FakeNode:
 
     def handle(self, peer: Peer, message: m.Message) -> None:
         self.received.append(message)
-        if scripts := self._scripts[type(message)]:
+        if scripts := next(filter(None, map(self._scripts.get, type(message).__mro__)), None):
             scripts.popleft()(peer, message)
             return
         try:
@@ -214,7 +228,7 @@ class FakeNode:
         match message:
             case m.Hello():
                 peer.hello = message
-                peer.send(m.Welcome(PROTOCOL_VERSION, "cluster", "node", self.now_ms, 16 * 2**20))
+                peer.send(welcome(server_ms=self.now_ms))
             case m.Ping():
                 peer.send(m.Pong(message.request, self.now_ms))
             case m.CreateTopic():
@@ -225,9 +239,11 @@ class FakeNode:
                 topics = [self.topics[name] for name in sorted(self.topics)]
                 peer.send(m.TopicsReply(message.request, topics))
             case m.Publish():
-                peer.send(self._publish(message))
+                peer.send(self._publish_in_turn(peer, message))
             case m.Get():
                 peer.send(self._get(message))
+            case m.GetMany():
+                peer.send(self._get_many(message))
             case _:
                 self._answer_member(peer, message)
 
@@ -245,6 +261,11 @@ class FakeNode:
                 peer.send(m.Done(message.request))
             case m.Credit():
                 self._member(peer, message.subscription).credits += message.credits
+            case _:
+                self._answer_lease(peer, message)
+
+    def _answer_lease(self, peer: Peer, message: m.Message) -> None:
+        match message:
             case m.Ack():
                 cursor = self._cursor_of(peer, message)
                 for start, stop in pairs(message.runs):
@@ -256,9 +277,16 @@ class FakeNode:
                 leases = self._cursor_of(peer, message).leases
                 del leases[self._leased(peer, message, [message.position])[0]]
                 peer.send(m.Done(message.request))
+            case m.Claim():
+                held = self._leased(peer, message, positions_of(message.runs))
+                peer.send(m.Claimed(message.request, encode_runs(runs_of(held))))
+            case m.Release():
+                leases = self._cursor_of(peer, message).leases
+                for position in self._leased(peer, message, positions_of(message.runs)):
+                    del leases[position]
+                peer.send(m.Done(message.request))
             case m.Extend():
-                runs = pairs(message.runs)
-                self._leased(peer, message, [p for run in runs for p in range(*run)])
+                self._leased(peer, message, positions_of(message.runs))
                 peer.send(m.Done(message.request))
 
     def _create(self, message: m.CreateTopic) -> m.TopicReply:
@@ -270,6 +298,16 @@ class FakeNode:
         if (there.partitions, there.settings) != (wanted.partitions, wanted.settings):
             raise Conflict(f"topic {message.name} exists with {there.partitions} partitions")
         return m.TopicReply(message.request, there, created=there is wanted)
+
+    def _publish_in_turn(self, peer: Peer, message: m.Publish) -> m.Published:
+        if not isinstance(message, m.PublishInOrder):
+            return self._publish(message)
+        stream = message.topic, message.partition, message.stream
+        if message.follows and (*stream, message.sequence - 1) not in peer.stored:
+            raise Overloaded("an earlier publish was refused", details={OUT_OF_ORDER: True})
+        response = self._publish(message)
+        peer.stored.add((*stream, message.sequence))
+        return response
 
     def _publish(self, message: m.Publish) -> m.Published:
         self._topic(message.topic, message.partitions)
@@ -292,9 +330,13 @@ class FakeNode:
             message.request, state, event.offset, event.published_ms, event.batch.blob
         )
 
-    def _leased(
-        self, peer: Peer, message: m.Nack | m.Extend, positions: Sequence[int]
-    ) -> list[int]:
+    def _get_many(self, message: m.GetMany) -> m.GotMany:
+        place = message.topic, message.partition
+        gets = (m.Get(0, *place, one, message.partitions) for one in message.message_ids)
+        found = [(index, reply) for index, reply in enumerate(map(self._get, gets)) if reply.state]
+        return m.GotMany(message.request, len(message.message_ids), found)
+
+    def _leased(self, peer: Peer, message: AboutLeases, positions: Sequence[int]) -> list[int]:
         """Return the `positions` still leased to the sender."""
         leases = self._cursor_of(peer, message).leases
         theirs = {p: lease for p, lease in leases.items() if lease.member.peer is peer}
@@ -344,7 +386,7 @@ class FakeNode:
                 return member
         raise NotFound(f"no subscription {subscription}")
 
-    def _cursor_of(self, peer: Peer, message: m.Ack | m.Nack | m.Extend) -> Cursor:
+    def _cursor_of(self, peer: Peer, message: m.Ack | AboutLeases) -> Cursor:
         member = self._member(peer, message.subscription)
         return self._cursors[member.topic, message.partition, member.group]
 
@@ -403,6 +445,10 @@ def pairs(runs: memoryview) -> Iterable[tuple[int, int]]:
     """Decode the position ranges of an Ack."""
     numbers = runs.cast("B").cast("q").tolist()
     return zip(numbers[0::2], numbers[1::2], strict=True)
+
+
+def positions_of(runs: memoryview) -> list[int]:
+    return [position for run in pairs(runs) for position in range(*run)]
 
 
 def failed(message: m.Message, error: ChronosError) -> m.Failed:

@@ -4,7 +4,7 @@ from anyio.abc import SocketStream
 
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
-from chronosdb.wire.limits import PROTOCOL_VERSION
+from tests.client.fake_node import welcome
 
 
 async def serve(stream: SocketStream) -> None:
@@ -15,6 +15,6 @@ async def serve(stream: SocketStream) -> None:
             session.receive_data(data)
             while (message := session.next_message()) is not None:
                 if isinstance(message, m.Hello):
-                    await stream.send(session.send(m.Welcome(PROTOCOL_VERSION, "c", "n", 0, 2**24)))
+                    await stream.send(session.send(welcome(server_ms=0)))
                 elif isinstance(message, m.Ping):
                     await stream.send(session.send(m.Pong(message.request, 0)))

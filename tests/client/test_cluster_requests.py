@@ -17,7 +17,6 @@ from chronosdb.client.network.connection import CLUSTER_DEAD_S
 from chronosdb.client.network.node_connection import IDLE_S
 from chronosdb.client.publishing import columns, publisher
 from chronosdb.wire import messages as m
-from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.client.fake_cluster import (
     FakeCluster,
     client_of,
@@ -25,7 +24,7 @@ from tests.client.fake_cluster import (
     on_fake_cluster,
     running_cluster,
 )
-from tests.client.fake_node import Peer, fails_with, stays_silent
+from tests.client.fake_node import Peer, fails_with, stays_silent, welcome
 from tests.client.virtual_time import both_backends
 
 #: Keys of partitions 0 and 1 of three.
@@ -353,7 +352,7 @@ async def test_idle_connection_is_closed(cluster, db) -> None:
 @on_fake_cluster
 async def test_node_of_another_cluster_is_rejected(cluster, db) -> None:
     def stranger(peer: Peer, _hello: m.Message) -> None:
-        peer.send(m.Welcome(PROTOCOL_VERSION, "other", "n2", 0, 2**24, "n2:9000"))
+        peer.send(welcome(cluster_id="other", node_id="n2", address="n2:9000"))
 
     cluster["n2"].script(m.Hello, *[stranger] * 1000)
     with pytest.raises(Exception, match="belongs to another cluster"):

@@ -20,15 +20,20 @@ from chronosdb.client.network.dialer import DIAL_S
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION
-from tests.client.fake_node import Script, client_of, fails_with, running_node, stays_silent
+from tests.client.fake_node import (
+    Script,
+    client_of,
+    fails_with,
+    running_node,
+    stays_silent,
+    welcome,
+)
 from tests.client.virtual_time import both_backends
 
 
-def welcome(**changed: Any) -> Script:
+def welcomes(**changed: Any) -> Script:
     """Return a script that sends a Welcome with some fields overridden."""
-    usual = {"version": PROTOCOL_VERSION, "cluster_id": "c", "node_id": "n", "server_ms": 0}
-    fields = {**usual, "max_frame_bytes": 2**24, **changed}
-    return lambda peer, _: peer.send(m.Welcome(**fields))
+    return lambda peer, _: peer.send(welcome(**changed))
 
 
 @both_backends
@@ -170,8 +175,8 @@ async def test_handshake_times_out() -> None:
     ("greeting", "error", "text"),
     [
         (fails_with(AuthError("wrong token")), AuthError, "wrong token"),
-        (welcome(version=99), ProtocolError, "speaks protocol 99, but this client"),
-        (welcome(max_frame_bytes=4096), ProtocolError, "frames to 4096 bytes"),
+        (welcomes(version=99), ProtocolError, "speaks protocol 99, but this client"),
+        (welcomes(max_frame_bytes=4096), ProtocolError, "frames to 4096 bytes"),
         (lambda peer, _: peer.send(m.Closing("full")), ConnectionLost, "full"),
         (lambda peer, _: peer.cut(), ConnectionLost, "closed the connection"),
         (lambda peer, _: peer.send_bytes(b"HTTP/1.1 400 Bad\r\n"), ProtocolError, "an HTTP port"),

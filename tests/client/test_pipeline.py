@@ -5,7 +5,6 @@ import pytest
 
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, ids_taken
-from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.client.fake_node import cuts, fails_with, on_fake_node, stays_silent
 from tests.support.in_cluster import cluster
 
@@ -16,16 +15,6 @@ async def trickle(publisher, count, pause_s=0.007):
         handles.append(await publisher.send(b"", key="k"))
         await anyio.sleep(pause_s)
     return handles
-
-
-async def upgrade(node, db):
-    """Reconnect to a version that gets several batches at once."""
-    welcome = m.Welcome(
-        PROTOCOL_VERSION, "cluster", "node", node.now_ms, 2**24, "", m.PublishInOrder.level
-    )
-    node.script(m.Hello, lambda peer, _: peer.send(welcome))
-    node.cut_all()
-    await db.topic("orders")
 
 
 async def offsets(handles):
@@ -42,7 +31,6 @@ async def test_new_batches_wait_for_one_that_is_retried(node, db, fault):
 
 @on_fake_node
 async def test_batches_in_flight_are_retried_in_order(node, db):
-    await upgrade(node, db)
     node.script(m.PublishInOrder, *[stays_silent] * 3, cuts)
     node.script(m.Publish, fails_with(Overloaded("starting")))
     async with db.publisher("orders", max_batch=1) as publisher:
@@ -51,7 +39,6 @@ async def test_batches_in_flight_are_retried_in_order(node, db):
 
 @on_fake_node
 async def test_a_backlog_is_pipelined_again_after_a_retry(node, db):
-    await upgrade(node, db)
     node.script(m.PublishInOrder, fails_with(Overloaded("starting")), *[stays_silent] * 4)
     async with db.publisher("orders", max_batch=1) as publisher:
         await trickle(publisher, 9)

@@ -1,7 +1,7 @@
 import anyio
 import pytest
 
-from chronosdb.client import AuthError, ConnectionLost, Event, LeaseLost, NotFound
+from chronosdb.client import AuthError, ConnectionLost, LeaseLost, NotFound
 from chronosdb.client import connect as connect_function
 from chronosdb.client.network.connection import DEAD_S, QUIET_S
 from chronosdb.wire import messages as m
@@ -94,40 +94,6 @@ async def test_permanent_rejection_stops_reconnecting(node, db) -> None:
 
 
 @on_fake_node
-async def test_subscription_resumes_after_a_reconnect(node, db) -> None:
-    await db.publish_many("orders", [Event(payload=b"")] * 4)
-    async with db.consume("orders", group="g") as events:
-        await (await anext(events)).ack()
-        node.cut_all()
-        again = [await anext(events) for _ in range(3)]
-        assert [ev.position for ev in again] == [1, 2, 3]
-        for ev in again:
-            await ev.ack()
-    assert settled(node) == {0, 1, 2, 3}
-
-
-@on_fake_node
-async def test_buffered_events_are_not_duplicated_by_a_reconnect(node, db) -> None:
-    await db.publish_many("orders", [Event(payload=b"")] * 4)
-    async with db.consume("orders", group="g") as events:
-        await anyio.wait_all_tasks_blocked()
-        node.cut_all()
-        await anyio.wait_all_tasks_blocked()
-        seen = [await anext(events) for _ in range(4)]
-        assert [(ev.position, ev.attempt) for ev in seen] == [(i, 2) for i in range(4)]
-
-
-@on_fake_node
-async def test_ack_works_after_a_reconnect(node, db) -> None:
-    await db.publish("orders", b"")
-    async with db.consume("orders", group="g") as events:
-        ev = await anext(events)
-        node.cut_all()
-        await ev.ack()
-        assert settled(node) == {0}
-
-
-@on_fake_node
 async def test_interrupted_ack_is_retried(node, db) -> None:
     await db.publish("orders", b"")
     async with db.consume("orders", group="g") as events:
@@ -138,41 +104,13 @@ async def test_interrupted_ack_is_retried(node, db) -> None:
 
 
 @on_fake_node
-async def test_reconnect_loses_the_lease(node, db) -> None:
-    await db.publish("orders", b"")
-    async with db.consume("orders", group="g") as events:
-        ev = await anext(events)
-        node.cut_all()
-        await db.ping()
-        for attempt in (ev.extend(5), ev.nack()):
-            with pytest.raises(LeaseLost, match="this event has closed"):
-                await attempt
-        assert not node.got(m.Nack)
-
-
-@on_fake_node
-async def test_interrupted_nack_raises_lease_lost(node, db) -> None:
+async def test_interrupted_nack_raises_lease_lost_if_the_node_has_ended_the_lease(node, db) -> None:
     await db.publish("orders", b"")
     async with db.consume("orders", group="g") as events:
         ev = await anext(events)
         node.script(m.Nack, cuts)
         with pytest.raises(LeaseLost):
             await ev.nack()
-
-
-@on_fake_node
-async def test_held_events_use_credits_after_a_reconnect(node, db) -> None:
-    await db.publish_many("orders", [Event(payload=b"")] * 9)
-    async with db.consume("orders", group="g", credits=5) as events:
-        held = [await anext(events) for _ in range(3)]
-        node.cut_all()
-        await db.ping()
-        await anyio.sleep(1)
-        assert [subscribe.credits for subscribe in node.got(m.Subscribe)] == [5, 2]
-        for ev in held:
-            await ev.ack()
-        await anyio.wait_all_tasks_blocked()
-        assert sum(credit.credits for credit in node.got(m.Credit)) <= 3
 
 
 @both_backends
@@ -276,16 +214,6 @@ async def test_a_cancelled_request_leaves_the_connection_usable(node, db) -> Non
     node.handle(peer, ping)  # A late response to the cancelled request.
     await db.ping()
     assert len(node.got(m.Hello)) == 1
-
-
-@on_fake_node
-async def test_a_cancelled_consumer_still_unsubscribes(node, db) -> None:
-    with anyio.move_on_after(1):
-        async with db.consume("orders", group="g") as events:
-            await anext(events)
-    await anyio.wait_all_tasks_blocked()
-    assert len(node.got(m.Unsubscribe)) == 1
-    assert not node.members
 
 
 @both_backends

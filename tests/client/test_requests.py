@@ -14,7 +14,6 @@ from chronosdb.client import (
 )
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
-from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.client.fake_node import (
     WALL_MS,
     Peer,
@@ -25,6 +24,7 @@ from tests.client.fake_node import (
     on_fake_node,
     running_node,
     stays_silent,
+    welcome,
 )
 from tests.client.virtual_time import both_backends
 
@@ -219,8 +219,8 @@ async def test_unknown_error_code_is_raised_with_its_details(node, db) -> None:
 @both_backends
 async def test_oversized_request_is_rejected_by_the_client() -> None:
     async with running_node() as node:
-        welcome = m.Welcome(PROTOCOL_VERSION, "cluster", "node", 0, 128 * 1024)
-        node.script(m.Hello, lambda peer, _: peer.send(welcome))
+        small = welcome(max_frame_bytes=128 * 1024)
+        node.script(m.Hello, lambda peer, _: peer.send(small))
         async with client_of(node) as db:
             await db.create_topic("orders")
             with pytest.raises(InvalidArgument, match="takes at most 131072"):

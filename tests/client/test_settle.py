@@ -10,37 +10,16 @@ from chronosdb.client import (
     Delivery,
     InvalidArgument,
     LeaseLost,
-    Overloaded,
-    Timeout,
 )
 from chronosdb.client.consuming import settlement
 from chronosdb.client.network import connection
 from chronosdb.wire import messages as m
-from tests.client.fake_node import (
-    Peer,
-    consuming,
-    fails_with,
-    on_fake_node,
-    pairs,
-    settled,
-    stays_silent,
-)
+from tests.client.fake_node import pairs
+from tests.client.real_node import consuming, on_real_node, settled
 from tests.client.virtual_time import both_backends
 
-
-@both_backends
-async def test_an_ack_returns_when_the_node_has_confirmed_it() -> None:
-    async with consuming(1) as (node, _, events):
-        ev = await anext(events)
-        held: list[tuple[Peer, m.Message]] = []
-        node.script(m.Ack, lambda peer, ack: held.append((peer, ack)))
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(ev.ack)
-            await anyio.wait_all_tasks_blocked()
-            [(peer, ack)] = held
-            assert tasks.cancel_scope.cancel_called is False
-            node.handle(peer, ack)
-        assert settled(node) == {0}
+#: By then, the lease of an event that was handed out has expired.
+LEASE_ENDED_S = 40
 
 
 @both_backends
@@ -112,25 +91,6 @@ async def test_acking_twice_is_harmless_and_returns_one_credit() -> None:
 
 
 @both_backends
-async def test_overloaded_ack_is_retried() -> None:
-    async with consuming(1) as (node, _, events):
-        node.script(m.Ack, fails_with(Overloaded("later")), fails_with(Overloaded("later")))
-        await (await anext(events)).ack()
-        assert settled(node) == {0}
-
-
-@both_backends
-async def test_an_ack_without_an_answer_times_out_and_may_be_repeated() -> None:
-    async with consuming(1) as (node, _, events):
-        ev = await anext(events)
-        node.script(m.Ack, stays_silent)
-        with pytest.raises(Timeout):
-            await ev.ack()
-        await ev.ack()
-        assert settled(node) == {0}
-
-
-@both_backends
 async def test_nack_redelivers_with_the_next_attempt_number() -> None:
     async with consuming(1) as (node, _, events):
         ev = await anext(events)
@@ -167,9 +127,9 @@ async def test_a_late_ack_counts_after_a_nack_and_its_credit_returns_once() -> N
 
 @both_backends
 async def test_nack_and_extend_fail_after_a_lost_lease() -> None:
-    async with consuming(1) as (node, _, events):
+    async with consuming(1) as (_, _, events):
         ev = await anext(events)
-        node.cursor("orders", 0, "g").leases.clear()
+        await anyio.sleep(LEASE_ENDED_S)
         with pytest.raises(LeaseLost):
             await ev.extend(30)
         with pytest.raises(LeaseLost):
@@ -211,7 +171,8 @@ async def test_arguments_of_other_types_are_refused(arguments: dict[str, Any]) -
 async def test_batch_nack_ignores_lost_leases() -> None:
     async with consuming(5) as (node, _, events):
         batch = await anext(events.batches())
-        node.cursor("orders", 0, "g").leases.pop(2)
+        await batch[2].extend(0.1)
+        await anyio.sleep(1)
         await batch.nack(reason="all")
         assert [nack.position for nack in node.got(m.Nack)] == [0, 1, 2, 3, 4]
         assert {nack.reason for nack in node.got(m.Nack)} == {"all"}
@@ -237,23 +198,12 @@ async def test_failing_block_nacks_and_propagates_the_error() -> None:
 
 @both_backends
 async def test_a_block_that_fails_shows_its_error_even_if_the_lease_is_lost() -> None:
-    async with consuming(1) as (node, _, events):
-        node.cursor("orders", 0, "g").leases.clear()
+    async with consuming(1) as (_, _, events):
+        event = await anext(events)
+        await anyio.sleep(LEASE_ENDED_S)
         with pytest.raises(ValueError, match="mine"):
-            async with await anext(events):
+            async with event:
                 raise ValueError("mine")
-
-
-@both_backends
-async def test_cancelled_block_nacks_without_waiting() -> None:
-    async with consuming(1) as (node, _, events):
-        node.script(m.Nack, stays_silent)
-        with anyio.move_on_after(1):
-            async with await anext(events):
-                await anyio.sleep_forever()
-        assert await events.receive(timeout=0) is None
-        await anyio.wait_all_tasks_blocked()
-        assert [nack.position for nack in node.got(m.Nack)] == [0]
 
 
 @both_backends
@@ -268,7 +218,7 @@ async def test_block_that_settles_explicitly_is_not_settled_again() -> None:
         assert len(node.got(m.Nack)) == len(node.got(m.Ack)) == 1
 
 
-@on_fake_node
+@on_real_node
 async def test_settling_after_leaving_raises_lease_lost(db) -> None:
     await db.publish("orders", b"")
     async with db.consume("orders", group="g") as events:

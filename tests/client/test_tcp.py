@@ -10,7 +10,7 @@ from chronosdb.client import ChronosError, ConnectionLost, connect
 from chronosdb.client.network import connection
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
-from chronosdb.wire.limits import PROTOCOL_VERSION
+from tests.client.fake_node import welcome
 from tests.client.greeter import serve
 
 
@@ -97,7 +97,7 @@ def test_abandoned_connection_discards_unsent_data(
             session = Session(Role.SERVER)
             session.receive_data(await stream.receive())
             assert isinstance(session.next_message(), m.Hello)
-            await stream.send(session.send(m.Welcome(PROTOCOL_VERSION, "c", "n", 0, 2**24)))
+            await stream.send(session.send(welcome(server_ms=0)))
             await given_up.wait()
             async with stream:
                 # Expect a reset rather than a clean EOF.
