@@ -1,4 +1,4 @@
-"""Does the installed version keep what each release promised?
+"""Does the installed version open each release's data, and keep what the last one's manual shows?
 
 python -m tests.released [surface|data|program|typescript]
 """
@@ -16,20 +16,19 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from tests.released import typescript
+from tests.released import breaks, typescript
 from tests.released.compare import confirmed
 from tests.released.nodes import (
     END_WITH_PARENT,
     HTTP,
-    KAFKA,
     PATIENCE,
-    SPARE,
     absent,
     clear_environment,
     new_site,
     running,
 )
 
+HERE = Path(__file__).resolve().parent
 PARTS = ("surface", "data", "program", "typescript")
 SHOWN_MAX = 40
 #: Parts that run side by side. Each waits much of the time, so this suits two cores.
@@ -37,17 +36,9 @@ PROCESSES = 4
 
 
 def run_program(release: Path) -> Iterator[str]:
-    """Every program gets the same arguments, and takes those that it knows. Add new ones last."""
-    with (
-        new_site("single", kafka=True, webhooks=True) as site,
-        new_site("secure") as secure,
-        running(site),
-        running(secure),
-    ):
-        command = [sys.executable, str(release / "program.py"), site.address(), site.address(HTTP)]
-        command += [site.address(KAFKA) if site.kafka else "off"]
-        command += [secure.address(), secure.address(HTTP), str(secure.folder / "made")]
-        command += [site.address(SPARE), secure.address(SPARE)]
+    with new_site("single") as site, running(site):
+        (site.folder / "program.py").write_text(breaks.upgraded(release / "program.py"))
+        command = [sys.executable, "program.py", site.address(), site.address(HTTP)]
         done = subprocess.run(
             command,
             cwd=site.folder,
@@ -71,22 +62,19 @@ def problems(part: str, release: Path, *layout: str) -> Iterator[str]:
         yield traceback.format_exc()
 
 
-def run(part: str, releases: list[Path], *layout: str) -> list[tuple[str, int, float]]:
-    """For each release, the number of problems and the seconds."""
-    results = []
-    for release in releases:
-        began = time.monotonic()
-        found = list(problems(part, release, *layout))
-        for problem in found[:SHOWN_MAX]:
-            print(f"{release.name} {part}: {problem}", flush=True)
-        results.append((f"{release.name} {part}", len(found), time.monotonic() - began))
-    return results
+def run(part: str, release: Path, *layout: str) -> tuple[int, float, set[str]]:
+    """The number of problems, the seconds, and the deliberate breaks that were met."""
+    began = time.monotonic()
+    found = list(problems(part, release, *layout))
+    for problem in found[:SHOWN_MAX]:
+        print(f"{release.name} {part}: {problem}", flush=True)
+    return len(found), time.monotonic() - began, breaks.met
 
 
 def main(parts: list[str]) -> int:
-    releases = sorted(one.parent for one in Path(__file__).resolve().parent.glob("*/surface.json"))
-    if not releases or not set(parts) <= set(PARTS):
-        print(f"FAILED: needs a recorded release, and no argument but {', '.join(PARTS)}")
+    newest = [one.parent for one in HERE.glob("*/surface.json")]
+    if len(newest) != 1 or not set(parts) <= set(PARTS):
+        print(f"FAILED: needs one release's interfaces, and no argument but {', '.join(PARTS)}")
         return 1
     clear_environment()
     if os.environ.get("CI") and (missing := [*absent(), *filter(None, [typescript.lacking()])]):
@@ -94,28 +82,33 @@ def main(parts: list[str]) -> int:
         return 1
     for extra in absent():
         print(f"skipped: all that needs the extra `{extra}`, which is not installed", flush=True)
-    return check(releases, parts)
-
-
-def check(releases: list[Path], parts: list[str]) -> int:
-    # The longest first. One look at the surface serves all releases.
-    by_size = sorted(releases, key=lambda one: -(one / "surface.json").stat().st_size)
-    jobs: list[Any] = [("surface", by_size)]
-    for one in by_size:
-        jobs += [("data", [one], file.stem) for file in sorted(one.glob("data/*.json"))]
-    if lacking := typescript.lacking():
+    parts = parts or list(PARTS)
+    if "typescript" in parts and (lacking := typescript.lacking()):
         print(f"skipped: the TypeScript client; it needs {lacking}", flush=True)
-    else:  # One build serves all releases.
-        jobs += [("typescript", [one for one in by_size if (one / "typescript.json").exists()])]
-    jobs += [("program", [one]) for one in by_size]
+        parts.remove("typescript")
+    return check(newest[0], parts)
+
+
+def check(newest: Path, parts: list[str]) -> int:
+    # The longest first.
+    layouts = sorted(HERE.glob("*/data/*.json"), key=lambda one: -one.stat().st_size)
+    jobs: list[Any] = [("surface", newest), ("typescript", newest)]
+    jobs += [("data", file.parents[1], file.stem) for file in layouts]
+    jobs += [("program", newest)]
     began = time.monotonic()
     counts = Counter[str]()
     seconds = defaultdict[str, float](float)
+    met = set[str]()
     with ProcessPoolExecutor(PROCESSES, get_context("fork"), END_WITH_PARENT) as pool:
-        for future in [pool.submit(run, *job) for job in jobs if job[0] in (parts or PARTS)]:
-            for name, count, took in future.result():
-                counts[name] += count
-                seconds[name] += took
+        futures = {pool.submit(run, *job): job for job in jobs if job[0] in parts}
+        for future, (part, release, *_) in futures.items():
+            count, took, found = future.result()
+            counts[f"{release.name} {part}"] += count
+            seconds[f"{release.name} {part}"] += took
+            met |= found
+    for fault in breaks.faults(newest, parts, met):
+        print(f"breaks.toml: {fault}")
+        counts["breaks.toml"] += 1
     said = ", ".join(
         f"{name} {f'BROKEN ({count})' if count else 'kept'} {seconds[name]:.0f} s"
         for name, count in sorted(counts.items())

@@ -24,7 +24,7 @@ from chronosdb.contrib import outbox
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
 from chronosdb.wal.level_kv import plyvel
-from tests.released import data, integrations, jobs, kafka_wire, surface, typescript
+from tests.released import data, integrations, jobs, kafka_wire, manual, surface, typescript
 from tests.released.compare import Facts, write
 from tests.released.data import (
     ERAS,
@@ -1520,12 +1520,16 @@ def main(name: str) -> None:
         with ProcessPoolExecutor(len(LAYOUTS)) as pool:
             list(pool.map(partial(record_data, release / "data"), LAYOUTS))
         record_machines(release / "data")
-        write(release / "surface.json", surface.record())
-        write(release / "typescript.json", {"exports": typescript.record()})
+        text = manual.build()
+        write(release / "surface.json", manual.shown(surface.record(), text))
+        write(release / "typescript.json", manual.shown({"exports": typescript.record()}, text))
         for program in ("program.py", "program.mts"):
             shutil.copy(HERE / program, release)
+        for earlier in (folder.parent for folder in HERE.glob("*/data")):
+            for file in filter(Path.is_file, earlier.iterdir()):
+                file.unlink()
         shutil.copytree(release, HERE / name)
-    print(f"recorded {name}; now run `make released`")
+    print(f"recorded {name}; now empty the list in breaks.toml, and run `make released`")
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from chronosdb.client import AuthError, Conflict, connect, sync
 from tests.released import http_api, kafka_wire
+from tests.released.breaks import unlisted
 from tests.released.compare import HAS, ORDER, REQUIRED, Facts, broken, confirmed, keys
 from tests.released.nodes import (
     OWN_SECRET,
@@ -41,7 +42,7 @@ from tests.released.nodes import (
     wait_for,
 )
 
-PACKAGES = ("client", "client.sync", "testing", "wire", "contrib.outbox", "tasks")
+PACKAGES = ("client", "client.sync", "testing", "contrib.outbox", "tasks")
 #: Those that the manual names. The section of the same name needs the extra.
 EXTRAS = ("celery", "django", "kafka", "otel", "outbox", "reload", "sentry", "testing")
 #: Programs are handed these and never make one: their constructors are free to change.
@@ -52,7 +53,7 @@ HANDED_OUT = re.compile(
 #: Without an underscore, but only the library can call them.
 PLUMBING = re.compile(
     r"client\.Subscription\.connected|client\.CancelPeriod\.include"
-    r"|client\.Sent\.settle|client\.BufferedPublisher\.finish|wire\.EventBatch\.(has_targeted|blanked)"
+    r"|client\.Sent\.settle|client\.BufferedPublisher\.finish"
     r"|tasks\.(Sender|Task)\.(declaration|signature|function|hook)"
 )
 PROTOCOLS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|len|getitem)__")
@@ -146,8 +147,8 @@ def check(release: Path) -> Iterator[str]:
     values = then.pop("settings")
     for extra in absent():
         then.pop(extra, None)
-    yield from broken({name: then.pop(name) for name in declared() if name in then}, declared())
-    yield from _settings_refused(values)
+    ours = {name: then.pop(name) for name in declared() if name in then}
+    yield from unlisted([*broken(ours, declared()), *_settings_refused(values)])
     for layout in COMMANDS:
         ours = {name: facts for name, facts in then.items() if _layout_of(name) == layout}
         yield from confirmed(layout, partial(_changed, ours, layout)) if ours else ()
@@ -170,7 +171,7 @@ def _layout_of(section: str) -> str:
 
 
 def _changed(then: Facts, layout: str) -> list[str]:
-    found = list(broken(then, observed(layout)))
+    found = unlisted(broken(then, observed(layout)))
     if found:
         observed.cache_clear()  # so that a second try looks again
     return found
@@ -196,7 +197,7 @@ def declared() -> dict[str, Facts]:
         found["sentry"] = dict(_exported("contrib.sentry"))
     if "django" not in absent():
         found["django"] = _django() | dict(_exported("contrib.django.testing"))
-    if "celery" not in absent():  # Its scheduler is in the program.
+    if "celery" not in absent():
         function = import_module("chronosdb.contrib.celery").through_outbox
         found["celery"] = {"contrib.celery.through_outbox": _signature(function)}
         function = import_module("chronosdb.contrib.celery.flower").add_chronosdb
@@ -205,7 +206,7 @@ def declared() -> dict[str, Facts]:
 
 
 def _django() -> Facts:
-    """The flags that are the worker's own. Its options, and Celery's, are in the program."""
+    """The flags that are the worker's own."""
     code = """
 import django, django.conf, django.core.management as commands
 django.conf.settings.configure(INSTALLED_APPS=["chronosdb.contrib.django"])
@@ -273,11 +274,13 @@ def _node(*flags: str, text: str = "", **variables: str) -> str:
 
 def _settings_refused(values: Facts) -> Iterator[str]:
     """Defaults may change; the released ones must still be taken, from a file and from variables."""
+    known = settings()
+    yield from (f"settings: {key} is gone" for key in values if key not in known)
+    values = {key: value for key, value in values.items() if key in known}
     file = "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
     variables = {f"CHRONOS_{key.upper()}": json.dumps(v).strip('"') for key, v in values.items()}
     try:
-        now = settings("--config", "/dev/stdin", text=file, **variables)
-        yield from (f"settings: {key} is gone" for key in values if key not in now)
+        settings("--config", "/dev/stdin", text=file, **variables)
     except ValueError as error:
         yield f"settings: {error}"
 
@@ -291,9 +294,6 @@ def _loaded(wanted: Callable[[Any], bool]) -> Any:
 def _python() -> Iterator[tuple[str, Facts]]:
     for package in PACKAGES:
         yield from _exported(package)
-    errors = inspect.getmembers(import_module("chronosdb.wire.errors"), inspect.isclass)
-    yield "wire.errors", {HAS: [name for name, one in errors if issubclass(one, Exception)]}
-    yield "wire.limits", {HAS: [*filter(str.isupper, dir(import_module("chronosdb.wire.limits")))]}
     config = _loaded(lambda one: {"data_dir", "ack_timeout_ms"} <= set(_fields(one)))
     yield "testing.Broker(**settings)", {HAS: _fields(config)}
     for plugin in distribution("chronosdb").entry_points.select(group="pytest11"):

@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.parse import unquote, urlsplit
 
+from tests.released.breaks import unlisted, upgraded
 from tests.released.compare import Facts, broken, confirmed
 from tests.released.nodes import HTTP, PATIENCE, new_site, running
 
@@ -28,7 +29,8 @@ const callable = (path, [call]) => call && (found[path + "()"] = { "(required)":
 for (const name of checker.getExportsOfModule(checker.getSymbolAtLocation(program.getSourceFile(file)))) {
   const symbol = name.flags & ts.SymbolFlags.Alias ? checker.getAliasedSymbol(name) : name;
   const type = checker.getDeclaredTypeOfSymbol(symbol), path = name.name;
-  const members = type.isUnion() ? [] : type.getProperties().filter((one) => !isPlumbing.test(one.name));
+  const isObject = !type.isUnion() && !(type.flags & ts.TypeFlags.StringLike);
+  const members = !isObject ? [] : type.getProperties().filter((one) => !isPlumbing.test(one.name));
   const words = type.isUnion() ? type.types.filter((one) => one.isStringLiteral()) : [];
   found[path] = { "(has)": [...members.map((one) => one.name), ...words.map((one) => one.value)].sort() };
   if (isGiven.test(path))
@@ -44,9 +46,10 @@ console.log(JSON.stringify(found));
 
 
 def check(release: Path) -> Iterator[str]:
-    yield from broken(json.loads((release / "typescript.json").read_text())["exports"], record())
+    then = json.loads((release / "typescript.json").read_text())["exports"]
+    yield from unlisted(broken(then, record()))
     folder = Path(_project().name)
-    shutil.copyfile(release / "program.mts", folder / "program.mts")
+    (folder / "program.mts").write_text(upgraded(release / "program.mts"))
     flags = "--strict --skipLibCheck --module node16 --target es2022 --lib es2022 --types node"
     flags += " --typeRoots source/node_modules/@types program.mts"
     _run(folder, "source/node_modules/.bin/tsc", *flags.split())
