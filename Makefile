@@ -142,13 +142,13 @@ restarts: $(READY) ## restart each node in turn under all traffic, and check tha
 
 ##@ Compatibility
 
-released: $(READY) ## check that the data, interfaces and programs of every release still work (about 5 minutes)
+released: $(READY) ## open the data of every release, and check the interfaces of the last one (about 5 minutes)
 	$(BIN)/python -m tests.released
 
-compat: $(READY) ## run the released versions' own tests against this one (about 25 minutes)
+compat: $(READY) ## run the last release's own tests against this version (about 25 minutes)
 	$(BIN)/python -m tests.compat
 
-upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
+upgrade-test: $(READY) ## roll three nodes from the last release to this version and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade
 	$(BIN)/python -m tests.process.machine_upgrade
 

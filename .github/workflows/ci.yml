@@ -30,7 +30,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The compatibility checks take the released versions from the history.
+          # The compatibility checks take the last release from the history.
           fetch-depth: 0
           persist-credentials: false
       - uses: actions/setup-node@v4

@@ -1,8 +1,8 @@
-"""Run the tests of earlier releases, taken from git, against this checkout.
+"""Run the tests of the last release, taken from git, against this checkout.
 
-    python -m tests.compat [--release COMMIT] [--suite NAME] [--share K N] [TEST…]
+    python -m tests.compat [--suite NAME] [--share K N] [TEST…]
 
-The suite `programs` runs a release's tests of public behavior on today's code. The suite `client`
+The suite `programs` runs the release's tests of public behavior on today's code. The suite `client`
 keeps the release's client, commands and integrations, and gives them today's node.
 """
 
@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -21,7 +20,8 @@ from pytest import ExitCode  # noqa: PT013
 
 from tests.compat import selection
 from tests.compat.differences import differences
-from tests.compat.suites import RELEASES, SUITES, extract, python_path
+from tests.compat.suites import SUITES
+from tests.support.releases import PREVIOUS, python_path, write_tree
 
 _PYTEST: Final = (
     sys.executable,
@@ -38,9 +38,7 @@ _PYTEST: Final = (
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--release", "releases", multiple=True, default=RELEASES, show_default=True)
 @click.option("--suite", "suites", multiple=True, type=click.Choice(SUITES), default=tuple(SUITES))
-@click.option("--newest", is_flag=True, help="Take only the first of the releases.")
 @click.option(
     "--share",
     type=(int, click.IntRange(1)),
@@ -49,29 +47,22 @@ _PYTEST: Final = (
     help="Run one test in N. Any N consecutive values of K cover all.",
 )
 @click.argument("tests", nargs=-1)
-def main(
-    releases: Sequence[str],
-    suites: Sequence[str],
-    share: tuple[int, int],
-    tests: Sequence[str],
-    *,
-    newest: bool,
-) -> None:
+def main(suites: Sequence[str], share: tuple[int, int], tests: Sequence[str]) -> None:
     """Run the released TESTS (default: all of public behavior) against this checkout."""
     broken = []
-    for release, suite in product(releases[:1] if newest else releases, suites):
-        click.secho(f"{release}: {suite}", bold=True)
-        if not _passes(release, suite, share, tests):
-            broken.append(f"{release} ({suite})")
+    for suite in suites:
+        click.secho(f"{PREVIOUS}: {suite}", bold=True)
+        if not _passes(suite, share, tests):
+            broken.append(suite)
     if broken:
         raise click.ClickException(
-            f"tests of {', '.join(broken)} fail. Fix the product; or, if a test uses a private name"
-            " or expects a wrong result, list it in tests/compat/differences.toml"
+            f"tests of the suite {' and '.join(broken)} fail. Fix the product; or, if a test expects"
+            " what the manual did not promise, list it in tests/compat/differences.toml"
         )
 
 
-def _passes(release: str, suite: str, share: tuple[int, int], tests: Sequence[str]) -> bool:
-    entries = differences(release, suite)
+def _passes(suite: str, share: tuple[int, int], tests: Sequence[str]) -> bool:
+    entries = differences(suite)
     differing = [test for entry in entries for test in entry.tests]
     command = [*_PYTEST, "--share", *map(str, share)]
     command += [f"--differs={name}" for name in differing]
@@ -79,7 +70,7 @@ def _passes(release: str, suite: str, share: tuple[int, int], tests: Sequence[st
     command += tests or SUITES[suite].paths
     with TemporaryDirectory(prefix="compat-") as folder:
         tree = Path(folder)
-        extract(release, tree)
+        write_tree(PREVIOUS, tree)
         SUITES[suite].prepare(tree)
         for edit in (edit for entry in entries for edit in entry.edits):
             edit.apply(tree)

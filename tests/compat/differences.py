@@ -6,8 +6,6 @@ from typing import Annotated, Literal
 import click
 import msgspec
 
-from tests.compat.suites import RELEASES
-
 
 class Edit(msgspec.Struct, forbid_unknown_fields=True):
     """A change to a released test's helper, without which its tests could not run."""
@@ -26,16 +24,17 @@ class Edit(msgspec.Struct, forbid_unknown_fields=True):
 class Difference(msgspec.Struct, forbid_unknown_fields=True):
     """One entry. The file's header describes the fields."""
 
-    kind: Literal["private name", "corrected result", "addition", "changed in a release"]
+    kind: Literal[
+        "private name", "corrected result", "addition", "older release", "deliberate break"
+    ]
     reason: Annotated[str, msgspec.Meta(min_length=1)]
     tests: tuple[str, ...] = ()
     edits: tuple[Edit, ...] = ()
-    releases: tuple[str, ...] = RELEASES
     suites: tuple[Literal["programs", "client"], ...] = ("programs",)
 
 
-def differences(release: str, suite: str) -> list[Difference]:
+def differences(suite: str) -> list[Difference]:
     """Return the entries that apply to one run."""
     text = Path(__file__).with_suffix(".toml").read_text()
     entries = msgspec.toml.decode(text, type=dict[str, Difference]).values()
-    return [entry for entry in entries if release in entry.releases and suite in entry.suites]
+    return [entry for entry in entries if suite in entry.suites]

@@ -1,29 +1,12 @@
-"""Which of a release's tests run against this checkout, and the trees in which they do."""
+"""Which of the last release's tests run against this checkout, and the trees in which they do."""
 
-import os
 import shutil
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import click
-
+from tests.support.releases import python_path
 from tests.tidy.repository import ROOT, SOURCE_FOLDERS
-
-#: The commits of the releases whose tests run, the newest first.
-RELEASES: Final = (
-    "b3045f4c",
-    "acac091b",
-    "994c856d",
-    "ca23d066",
-    "4b901be1",
-    "e9666b98",
-    "b0dd81d9",
-    "331f9415",
-    "125d5f5a",
-    "7a1395b0",
-)
 
 #: These reach a node only through the network.
 _THROUGH_SOCKETS: Final = (
@@ -38,28 +21,18 @@ _THROUGH_SOCKETS: Final = (
     "tests/process/test_topic_update_command.py",
     "tests/process/test_worker_command.py",
 )
+#: These use the product as programs do. The others use private names, which are free to change.
 _PUBLIC: Final = (
     *_THROUGH_SOCKETS,
-    "tests/client",
-    "tests/node/frontends/http",
-    "tests/node/schedules",
-    "tests/node/webhooks",
     "tests/process/test_auth.py",
     "tests/process/test_examples.py",
     "tests/process/test_http_api.py",
     "tests/process/test_sync_lifetime.py",
     "tests/process/test_typed_input.py",
     "tests/process/test_webhooks.py",
+    "tests/tasks",
     "tests/testing",
 )
-
-#: The present and the former folder of the node's modules that have moved.
-_MOVED: Final = {"fired": "events", "processes": "workers", "runtime/*": "runtime"}
-_ALIAS: Final = """\
-import importlib, sys
-
-sys.modules[__name__] = importlib.import_module({module!r})
-"""
 
 _START_CURRENT_NODE: Final = """\
 import os, sys
@@ -77,35 +50,11 @@ class Suite(NamedTuple):
     prepare: Callable[[Path], None]
 
 
-def extract(revision: str, tree: Path) -> None:
-    """Write the files of a commit into an empty directory."""
-    command = ["git", "archive", revision]
-    archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=False)
-    if archive.returncode:
-        raise click.ClickException(f"{revision} is not in this clone: run `git fetch --unshallow`")
-    subprocess.run(["tar", "-xf", "-"], cwd=tree, input=archive.stdout, check=True)
-
-
-def python_path(tree: Path) -> str:
-    """Return the PYTHONPATH that selects a tree's sources."""
-    return os.pathsep.join(str(tree / folder) for folder in SOURCE_FOLDERS)
-
-
 def _replace_sources(tree: Path) -> None:
     for folder in SOURCE_FOLDERS:
         package = Path(folder, "chronosdb")
         shutil.rmtree(tree / package)
         shutil.copytree(ROOT / package, tree / package)
-    _alias_moved_modules(tree / "node/chronosdb/node")
-
-
-def _alias_moved_modules(node: Path) -> None:
-    """Give the node's private modules their former names too, which the tests' helpers import."""
-    for pattern, former in _MOVED.items():
-        (node / former).mkdir(exist_ok=True)
-        for path in node.glob(f"{pattern}/[!_]*.py"):
-            module = ".".join(path.relative_to(node.parents[1]).with_suffix("").parts)
-            (node / former / path.name).write_text(_ALIAS.format(module=module))
 
 
 def _replace_node(tree: Path) -> None:

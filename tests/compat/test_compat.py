@@ -1,11 +1,9 @@
 """The parts of `make compat` and `make lowest` that decide what runs."""
 
-import pytest
-
 from tests.compat.differences import differences
 from tests.compat.lowest import TESTS, lowest
 from tests.compat.selection import covers, is_in_share
-from tests.compat.suites import RELEASES
+from tests.compat.suites import SUITES
 from tests.tidy.repository import pyproject
 
 
@@ -20,9 +18,8 @@ def test_a_difference_covers_its_cases_but_no_longer_name():
     assert not covers("a.py::test_b", "a.py::test_bc")
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_each_difference_names_what_it_affects(release):
-    assert all(entry.tests or entry.edits for entry in differences(release, "programs"))
+def test_each_difference_names_what_it_affects():
+    assert all(entry.tests or entry.edits for suite in SUITES for entry in differences(suite))
 
 
 def test_each_extra_of_the_product_has_a_lower_bound_and_tests():

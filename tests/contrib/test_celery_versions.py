@@ -1,4 +1,4 @@
-"""Celery producers and workers of the last releases and of this version, on one queue."""
+"""Celery producers and workers of the last release and of this version, on one queue."""
 
 import subprocess
 import sys
@@ -9,12 +9,13 @@ import pytest
 
 from chronosdb.client.sync import connect
 from tests.contrib.celery_support import Site, close_clients
-from tests.handlers.stages.children import RELEASES, sources_of
+from tests.handlers.stages.children import released_sources
+from tests.support.releases import PREVIOUS
 from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.soak
 
-VERSIONS = [*RELEASES, "this"]
+VERSIONS = [PREVIOUS, "this"]
 #: Sends tasks whose labels begin with its own version. It replaces and revokes those of another.
 PRODUCER = """if True:
     import sys
@@ -38,14 +39,14 @@ PRODUCER = """if True:
         record.apply_async([f"{own} replacement"], task_id=f"{other}-replaced", countdown=1)
         app.control.revoke([f"{other}-revoked-{n}" for n in range(3)])
     else:
-        assert len(app.control.ping(limit=3, timeout=30)) == 3
-        for n in range(3):
+        assert len(app.control.ping(limit=2, timeout=30)) == 2
+        for n in range(2):
             app.tasks["blocked"].delay(f"{own} blocked {n}")
 """
 
 
 def use(site, version):
-    site.sources = sources_of(version) if version in RELEASES else ""
+    site.sources = released_sources() if version == PREVIOUS else ""
 
 
 def produce(site, step, version, other=""):
@@ -55,21 +56,20 @@ def produce(site, step, version, other=""):
 
 
 def run_on_every_worker(site, version):
-    """Each worker has one thread, so three tasks that block need them all."""
+    """Each worker has one thread, so two tasks that block need both."""
     produce(site, "occupy", version)
-    labels = {f"{version} blocked {n}" for n in range(3)}
+    labels = {f"{version} blocked {n}" for n in range(2)}
     until(lambda: labels <= set(site.labels()))
     for label in labels:
         (site.directory / label).touch()
     return labels
 
 
-@pytest.mark.parametrize("shift", [1, 2], ids=["the next version changes", "the previous one does"])
-def test_each_task_runs_once_unless_another_version_has_changed_it(server, name, tmp_path, shift):
+def test_each_task_runs_once_unless_the_other_version_has_changed_it(server, name, tmp_path):
     site = Site(f"chronos://{server}/{name}", tmp_path, worker_prefetch_multiplier=1)
     for version in VERSIONS:
         produce(site, "send", version)
-    for version, other in zip(VERSIONS, VERSIONS[shift:] + VERSIONS[:shift], strict=True):
+    for version, other in zip(VERSIONS, reversed(VERSIONS), strict=True):
         produce(site, "change", version, other)
     once = ["delayed", "first", "second", "replacement", *(f"plain {n}" for n in range(20))]
     expected = Counter(f"{own} {label}" for own in VERSIONS for label in [*once, *["retried"] * 3])

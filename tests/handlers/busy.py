@@ -91,7 +91,7 @@ def _long_jobs_among_quick_ones(w):
 
 
 def _other_consumers(w):
-    """Let a worker share its group with one that pulls or prefetches, beside an older library."""
+    """Let a worker share its group with one that pulls or prefetches."""
     rng = w.rng
     pull = Consumer("pull", {"late_s": rng.choice((0, 4, 4))})
     others = rng.choice(([pull], w.workers((1, 2), kinds=["prefetch"], movable=True)))
@@ -100,7 +100,7 @@ def _other_consumers(w):
         short = w.jobs(rng.choice((1, 3)) * slots, 0.2)
         w.add("flood", "native", w.jobs(slots - 1, 6) + short, then_s=5)
     if rng.random() < 0.5:
-        batches = Consumer("batches", {"max_stall": 60, "is_older": rng.random() < 0.7})
+        batches = Consumer("batches", {"max_stall": 60})
         w.program.groups.append(Group("g1", rng.choice(("keyed", "fair")), (batches,)))
         w.add("flood", "native", w.jobs(200, 0))
 

@@ -6,13 +6,10 @@ from math import inf
 
 import anyio.abc
 import trio
-from msgspec.structs import replace
 
 from chronosdb.client import connect
 from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.testing.network import AnyioStream
-from chronosdb.wire import messages as m
-from chronosdb.wire.frames import FrameDecoder, frame
 from tests.handlers.programs import names_in
 
 _BALANCER = "balancer"
@@ -23,7 +20,7 @@ _BALANCER_S = 0.1
 class DelayedStream(anyio.abc.ByteStream):
     """A connection whose sent bytes arrive later, whatever becomes of the sender meanwhile."""
 
-    def __init__(self, stream, latency_s, life, rewrite):
+    def __init__(self, stream, latency_s, life):
         #: Nothing arrives before this time.
         self.deaf_until_s = 0.0
         #: Whether a NAT has forgotten the connection, and drops its bytes without a word.
@@ -33,7 +30,6 @@ class DelayedStream(anyio.abc.ByteStream):
         self._stream = stream
         self._latency_s = latency_s
         self._life = life
-        self._rewrite = rewrite
         self._sender, self._in_transit = trio.open_memory_channel(inf)
 
     async def carry(self):
@@ -51,7 +47,7 @@ class DelayedStream(anyio.abc.ByteStream):
         if self._life is not None:
             self._life.sent_s.append(trio.current_time())
         with suppress(trio.ClosedResourceError):
-            self._sender.send_nowait((trio.current_time() + self._latency_s, self._rewrite(item)))
+            self._sender.send_nowait((trio.current_time() + self._latency_s, bytes(item)))
 
     async def receive(self, max_bytes=65536):
         while True:
@@ -75,15 +71,6 @@ class DelayedStream(anyio.abc.ByteStream):
             self.relay[2] = min(self.relay[2], trio.current_time())
 
 
-def without_slots(data):
-    """Rewrite whole frames as a library before 0.6.0 sends them, whose subscriptions have no slots."""
-    decoder = FrameDecoder(len(data))
-    decoder.feed(data)
-    sent = map(m.decode_from_client, iter(decoder.next_frame, None))
-    older = (replace(one, slots=None) if isinstance(one, m.Subscribe) else one for one in sent)
-    return b"".join(frame(m.encode(one)) for one in older)
-
-
 class Connections:
     """Opens the connections of one client, each with the same round trip.
 
@@ -99,8 +86,6 @@ class Connections:
         self._uncounted_s = 0.0
         self._is_balanced = False
         self._turns = count()
-        #: Changes what the client sends.
-        self.rewrite = bytes
 
     def connect(self, addresses=None, **seams):
         """Connect the public client, with its default timeout."""
@@ -135,7 +120,7 @@ class Connections:
     async def _dial(self, host, port):
         dial = self._balance if self._is_balanced else self._world.stage.dial
         plain = AnyioStream(await dial(host, port))
-        self._streams.append(DelayedStream(plain, self._latency_s, self._life, self.rewrite))
+        self._streams.append(DelayedStream(plain, self._latency_s, self._life))
         if self._is_balanced:
             self._streams[-1].relay = self._relays[-1]
         self._world.start_soon(self._streams[-1].carry)

@@ -21,7 +21,7 @@ from chronosdb.client import (
 )
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.client.sync.bridge import Bridge
-from tests.handlers.connections import Connections, without_slots
+from tests.handlers.connections import Connections
 from tests.handlers.history import Call, Life
 from tests.handlers.kafka import BROKEN, KafkaClient
 from tests.handlers.programs import WIND_UP_S, name_in
@@ -248,8 +248,7 @@ class WorkerProcess(InProcess):
         try:
             async with event.transaction() as transaction:
                 transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
-                if not self._world.program.is_upgrading:
-                    transaction.set_result(call.job.name)
+                transaction.set_result(call.job.name)
         except ChronosError as error:
             call.has_commit_timed_out = error.retryable
             raise
@@ -302,8 +301,6 @@ class BatchProcess(InProcess):
     async def consume(self):
         group = self.life.group
         options = {"group": group.name, "mode": group.mode, **self.life.plan.options}
-        if options.pop("is_older", False):
-            self.connections.rewrite = without_slots
         async with (
             self.connections.connect() as db,
             db.consume(self._world.program.topic, **options) as self._events,

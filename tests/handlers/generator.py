@@ -24,7 +24,6 @@ PLAIN_STEPS = frozenset({"repeat", "thaw_producer", "schedule"})
 TWIN_STEPS = CELERY_STEPS | {"flood", "burst", "trickle", "long_jobs", "delayed", "expiring"}
 TWIN_STEPS |= {"urgent", "kill_consumer", "deploy", "freeze_consumer", "restart", "kill"}
 _TENANTS = ("a", "b", "c")
-_RELEASES = ("0.5.0", "0.6.0")
 _DOWN = ("down", "returning")
 _PHASES = {
     "split": (*SPLIT_PHASES, "sealing", "opening", "end"),
@@ -102,7 +101,7 @@ def _choose_site(rng, program, kind):
     program.machines = rng.choice(sites.get(kind, [(1,)]))
     program.is_upgrading = program.is_cluster and rng.random() < (0.7 if program.is_real else 0.4)
     program.has_one_address = sum(program.machines) > 1 and program.seed % 5 in {1, 4}
-    program.has_history = program.seed % 4 in {0, 3} and not program.is_upgrading
+    program.has_history = program.seed % 4 in {0, 3}
     queues = {"real": ("plain", "celery", "django")[program.seed % 3], "twin": "celery"}
     program.queue = queues.get(kind, "plain")
     program.partitions = rng.choice((6, 3, 3, 1) if program.is_cluster else (1, 1, 3))
@@ -173,18 +172,18 @@ def _mixed(rng, program, name):
         options = rng.choice(({}, {"concurrency": 4}))
         consumers += [
             Consumer("typescript", options),
-            Consumer("def", options, rng.choice(_RELEASES)),
+            Consumer("def", options, is_released=True),
         ]
     return Group(name, mode, tuple(consumers))
 
 
 def _batches(rng, program, name):
     options = rng.choice(({}, {"max_stall": 60}))
-    release = rng.choice(("", *_RELEASES)) if program.is_real else ""
+    is_released = program.is_real and rng.random() < 0.5
     mode = rng.choice(("ordered", "shared", "keyed", "keyed"))
-    if program.is_real and not program.is_cluster and not release:
+    if program.is_real and not program.is_cluster and not is_released:
         return Group(name, mode, (Consumer("blocking"),))
-    return Group(name, mode, (Consumer("batches", options, release),))
+    return Group(name, mode, (Consumer("batches", options, is_released),))
 
 
 def _webhook(rng, _program, name):
@@ -362,7 +361,7 @@ class _Steps:
 
     def _own_workers(self):
         places = enumerate(self.program.places)
-        return [n for n, (_, one) in places if one.kind in WORKERS and not one.release]
+        return [n for n, (_, one) in places if one.kind in WORKERS and not one.is_released]
 
     def machine(self):
         other = self.rng.randrange(len(self.program.machines))

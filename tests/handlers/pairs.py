@@ -74,7 +74,7 @@ def _activity(program, history):
             found[span.name].append((span.begin_s, inf if span.name == "revoke" else span.end_s))
     for life in history.lives:
         if life.joined_s < inf:
-            for name in (life.plan.kind, *["released client"] * bool(life.plan.release)):
+            for name in (life.plan.kind, *["released client"] * life.plan.is_released):
                 found[name].append((life.joined_s, life.left_s))
     for publish in history.publishes.values():
         # A producer keeps its connections, and what it has learnt through them.

@@ -70,8 +70,8 @@ class Consumer:
     kind: str
     #: Its settings. Those that are left out have their defaults.
     options: dict = field(default_factory=dict)
-    #: The commit whose client it uses, if that is not the present one.
-    release: str = ""
+    #: Whether it uses the client of the last release.
+    is_released: bool = False
 
     @property
     def concurrency(self):
@@ -121,7 +121,7 @@ class Program:
     queue: str = "plain"
     #: The number of workers on each machine. One machine is a standalone node.
     machines: tuple[int, ...] = (1,)
-    #: Whether the cluster comes from an earlier version, and has not finalized the upgrade.
+    #: Whether the cluster comes from the last release, and has not finalized the upgrade.
     is_upgrading: bool = False
     partitions: int = 1
     #: The topic's settings, if they are not the defaults.

@@ -185,7 +185,7 @@ def test_real_consumers_go_on_through_a_split_a_backup_and_a_kill(queue, machine
     groups = [
         Group(queue, "fair", (Consumer(queue, {"concurrency": 2}),)),
         Group("typescript", "keyed", (Consumer("typescript"),)),
-        Group("released", "keyed", (Consumer("def", release="0.5.0"),)),
+        Group("released", "keyed", (Consumer("def", is_released=True),)),
     ]
     steady = [Job(f"k{n % 8}.{n}", f"k{n % 8}", 0.03) for n in range(40)]
     steps = [("trickle", queue, steady, 0.25), ("wait", 2), ("split", 2), ("reach", "split", "end")]
@@ -209,7 +209,7 @@ def test_real_consumers_are_stopped_after_a_split(tmp_path):
     groups = [
         Group("django", "shared", (Consumer("django"),)),
         Group("typescript", "keyed", (Consumer("typescript"),)),
-        Group("released", "keyed", (Consumer("def", release="0.6.0"),)),
+        Group("released", "keyed", (Consumer("def", is_released=True),)),
     ]
     batch = [Job("a.0", "a", 15, "fail"), Job("a.1", "a", 0.03)]
     steps = [*publish(batch, "django"), ("wait", 2), ("split", 4), ("reach", "split", "end")]
@@ -217,7 +217,7 @@ def test_real_consumers_are_stopped_after_a_split(tmp_path):
     history, findings = trial(program, tmp_path)
     assert [one for one in findings if one.rule not in TIMED] == []
     told = [(one.life.group.name, one.told_s < inf) for one in history.calls if one.job == batch[0]]
-    assert sorted(told) == [("django", True), ("released", False), ("typescript", True)]
+    assert sorted(told) == [("django", True), ("released", True), ("typescript", True)]
 
 
 @needs_redis

@@ -142,7 +142,7 @@ class World:
 
     def _start_consumer(self, place):
         group, plan = self.program.places[place]
-        is_own = plan.kind in IN_PROCESS and not plan.release
+        is_own = plan.kind in IN_PROCESS and not plan.is_released
         process = (IN_PROCESS[plan.kind] if is_own else self.stage.child)(self, group, plan)
         self.consumers[place] = process
         self._processes.append(process)

@@ -12,16 +12,16 @@ import click
 from rich.console import Console
 from rich.table import Table
 
-from tests.compat.suites import extract, python_path
 from tests.overload.programs import program_of
 from tests.overload.real import measured_costs_s, run_real
 from tests.overload.rules import RULES, judge
+from tests.support.releases import PREVIOUS, python_path, write_tree
 from tests.support.seed_lists import parse_seeds
 
 
-def _run_release(revision, seeds, show):
+def _run_release(seeds, show):
     with TemporaryDirectory() as tree:
-        extract(revision, Path(tree))
+        write_tree(PREVIOUS, Path(tree))
         command = [sys.executable, "-m", "tests.overload", ",".join(map(str, seeds))]
         environment = os.environ | {"PYTHONPATH": python_path(Path(tree))}
         return subprocess.call(command + ["--show"] * show, env=environment)
@@ -52,15 +52,15 @@ def _summary(results):
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.argument("seeds", callback=parse_seeds)
-@click.option("--release", metavar="COMMIT", help="Judge the node of this commit.")
+@click.option("--released", is_flag=True, help="Judge the node of the last release.")
 @click.option("--show", is_flag=True, help="Print the costs, and each source with its outcomes.")
-def main(seeds, release, show):
+def main(seeds, released, show):
     """Run one program for each seed, and print the rules that the node has broken.
 
     SEEDS are numbers and ranges, as in `1..50,77`.
     """
-    if release:
-        sys.exit(_run_release(release, seeds, show))
+    if released:
+        sys.exit(_run_release(seeds, show))
     logging.disable(logging.WARNING)  # The node reports its overload.
     if show:
         click.echo(", ".join(f"{kind} {s * 1000:.2f} ms" for kind, s in measured_costs_s().items()))

@@ -2,11 +2,9 @@
 
 import json
 import re
-from collections import Counter
 from functools import partial
 from itertools import count
 
-import msgspec
 from msgspec.structs import replace
 
 from chronosdb.wire import messages as m
@@ -15,9 +13,8 @@ from chronosdb.wire.limits import MAX_FRAME_BYTES, PROTOCOL_VERSION
 from tests.overload.kinds import CHORES, DELAY_MS, JOBS, NEW_WORK
 from tests.support.kafka import produce_fields, record, record_batch, request_frame
 
-#: The pause before a client repeats a refused batch, or makes an extra try to connect.
+#: The pause before a client makes an extra try to connect.
 _REPEAT_S = 0.25
-_TRIES = 4
 HELD_JOBS = 200
 
 
@@ -80,30 +77,9 @@ class Native(_Client):
             if not isinstance(message, m.Failed):
                 self._settle(request, "served")
             elif message.code == "overloaded":
-                self._refused(request)
+                self._settle(request, "refused")
             else:
                 self._settle(request, f"{message.code}: {message.message}")
-
-    def _refused(self, request):
-        self._settle(request, "refused")
-
-
-class Old(Native):
-    """A publisher of 0.10.0: it states no timeout, and repeats only the batch that was refused."""
-
-    def __init__(self, world, source, name):
-        super().__init__(world, source, name)
-        self._refusals = Counter()
-
-    def _hello(self):
-        return m.encode(msgspec.msgpack.decode(super()._hello())[:-1])
-
-    def _refused(self, request):
-        self._refusals[request] += 1
-        if self._refusals[request] < _TRIES:
-            self._after(_REPEAT_S, self.send, request)
-        else:
-            super()._refused(request)
 
 
 class Publisher(Native):
@@ -262,7 +238,6 @@ class Kafka(_Client):
 CLIENTS = {
     "native": Native,
     "worker": Worker,
-    "old": Old,
     "publisher": Publisher,
     "kafka": Kafka,
     "http": Http,

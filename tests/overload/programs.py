@@ -12,19 +12,21 @@ LENGTH_S = 8.0
 PATIENT_S = 120.0
 _ADDRESSES = ("10.0.0.1", "10.0.0.1", "10.0.0.2")
 #: These would lose their order if they gave up a request and went on.
-ORDERED = ("old", "publisher", "kafka")
+ORDERED = ("publisher", "kafka")
 _CALLS = tuple(kind for kind in NEW_WORK if kind != "PublishInOrder")
 #: The kinds of request that each type of client sends.
 KINDS = {
     "native": _CALLS,
     "worker": _CALLS,
-    "old": ("Publish",),
     "publisher": ("PublishInOrder",),
     "kafka": ("Produce",),
     "http": ("POST",),
     "http_once": ("POST once",),
     "connects": ("Hello",),
 }
+#: The clients to draw from. The usual ones are there twice.
+_ANYONE = ("native", "worker", "publisher", "publisher", "kafka")
+_ANYONE += ("http", "http_once", "connects", "native", "http")
 
 
 @dataclass(frozen=True)
@@ -67,14 +69,13 @@ def program_of(seed):
             **period,
         )
 
-    anyone = [*KINDS, "native", "http"]
     floods = random.choice((1, 1, 2, 6))
     flood_s = random.uniform(1.3, 2.2) * LENGTH_S / floods
-    sources = [source(anyone, flood_s, (1, 2, 3, PATIENT_S)) for _ in range(floods)]
+    sources = [source(_ANYONE, flood_s, (1, 2, 3, PATIENT_S)) for _ in range(floods)]
     for _ in range(random.randint(1, 2)):
         period = {"start_s": random.uniform(0, 5), "length_s": random.choice((0, 0.2, 2))}
-        sources.append(source(anyone, random.uniform(1, 3), (PATIENT_S,), **period))
+        sources.append(source(_ANYONE, random.uniform(1, 3), (PATIENT_S,), **period))
     light = random.randint(3, 6)
-    sources += [source(anyone, 0.015 * LENGTH_S, (0.3, 3, 10, 30)) for _ in range(light)]
+    sources += [source(_ANYONE, 0.015 * LENGTH_S, (0.3, 3, 10, 30)) for _ in range(light)]
     sources.append(source(["worker"], random.choice((0.1, 3)), (PATIENT_S,), length_s=2))
     return sources

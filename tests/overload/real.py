@@ -54,7 +54,6 @@ class _World:
         native, *_ = self._network.ports.values()
         self._ports |= {"native": native, "kafka": self._network.ports[PORT]}
         self._nursery.start_soon(self._poller.run)
-        # Release 0.11.0 has no public way to serve a given listener.
         accept = self._machine.node.http._accept
         self._nursery.start_soon(accept, self._ports["http"], self._nursery)
         dial = self._network.dial

@@ -1,6 +1,6 @@
-"""Convert the data of each release through every kind of node, with `kill -9` in each step.
+"""Convert the data of the last release through every kind of node, with `kill -9` in each step.
 
-Run with `python -m tests.process.conversions`. A release writes events as a standalone node, with
+Run with `python -m tests.process.conversions`. The release writes events as a standalone node, with
 workers, or as a cluster node, and is killed. This version then gains workers, becomes a cluster's
 machine, loses workers and gains them again. Every event must be there after each step.
 """
@@ -14,7 +14,7 @@ import click
 import trio
 
 from tests.process.machine_cluster import assert_whole, fill, machine_cluster
-from tests.process.rolling_upgrade import RELEASED, extract
+from tests.support.releases import PREVIOUS, extract
 
 KINDS = ("standalone", "workers", "cluster")
 #: Log lines that show a step under way. The supervisor is killed soon after one of them.
@@ -68,24 +68,19 @@ async def convert(directory, released, kind, kills, random):
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
-@click.option("--release", "releases", multiple=True, default=RELEASED, help="A release's commit.")
 @click.option("--kind", "kinds", multiple=True, default=KINDS, type=click.Choice(KINDS))
 @click.option("--kills", default=2, help="Number of kills in each step.")
 @click.option("--seed", default=0, help="Chooses the moments of the kills.")
 @click.option("--keep", type=click.Path(path_type=Path), help="A new directory for data and logs.")
-def main(releases, kinds, kills, seed, keep):
+def main(kinds, kills, seed, keep):
     with tempfile.TemporaryDirectory() as temporary:
         home = keep or Path(temporary)
         home.mkdir(exist_ok=True)
-        for release in releases:
-            released = extract(release, home / release)
-            for kind in kinds:
-                directory = home / f"{release}-{kind}"
-                directory.mkdir()
-                trio.run(
-                    convert, directory, released, kind, kills, Random(f"{seed}{release}{kind}")
-                )
-                click.echo(f"{release}, {kind}: every event is there after each step")
+        released = extract(PREVIOUS, home / "released")
+        for kind in kinds:
+            (home / kind).mkdir()
+            trio.run(convert, home / kind, released, kind, kills, Random(f"{seed}{kind}"))
+            click.echo(f"{kind}: every event is there after each step")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Roll three machines with workers and TLS from a release to this version, back, and forward again.
+"""Roll three machines with workers and TLS from the last release to this one, back, and forward.
 
 Run with `python -m tests.process.machine_upgrade`. A producer publishes throughout, and a worker
 of each version runs long jobs. At the end the upgrade is finalized, and the jobs' topics are split.
@@ -13,9 +13,9 @@ import trio
 from chronosdb.raft import LATEST_LEVEL
 from tests.process.load.display import workplace
 from tests.process.machine_cluster import assert_whole, fill, machine_cluster
-from tests.process.rolling_upgrade import CURRENT, RELEASED, extract, level_of
 from tests.process.upgrade_jobs import MODES, long_jobs
 from tests.support.pki import Pki
+from tests.support.releases import CURRENT, PREVIOUS, extract, level_of
 
 _NODES = ("a", "a.2", "b", "b.2", "c", "c.2")
 
@@ -75,12 +75,9 @@ async def upgrade(directory, released):
 
 
 @click.command(help=__doc__)
-@click.option(
-    "--released", default=RELEASED[0], show_default=True, help="A commit of 0.6.0 or later."
-)
-def main(released):
+def main():
     with workplace("chronos-upgrade-") as place:
-        trio.run(upgrade, place.path, extract(released, place.path / "released"))
+        trio.run(upgrade, place.path, extract(PREVIOUS, place.path / "released"))
         place.keep = False
 
 

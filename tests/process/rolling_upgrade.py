@@ -1,4 +1,4 @@
-"""Upgrade a real cluster from each released version under load, roll back, and upgrade again.
+"""Upgrade a real cluster from the last release under load, roll back, and upgrade again.
 
     python -m tests.process.rolling_upgrade
 
@@ -9,13 +9,10 @@ an upgraded standalone node. A worker of each version runs long jobs throughout.
 """
 
 import json
-import os
-import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -25,65 +22,19 @@ import trio
 from rich.console import Console
 
 from chronosdb.client import ChronosError, Client, Conflict, InvalidArgument, connect
-from chronosdb.raft import LATEST_LEVEL, FeatureLevel, Options
+from chronosdb.raft import LATEST_LEVEL, Options
 from tests.process.harness import NodeDied, NodeProcess
 from tests.process.load.display import workplace
-from tests.process.load.plan import HEALED_MS, SETTINGS, Plan
+from tests.process.load.plan import HEALED_MS, Plan
 from tests.process.load.run import Load, run_load
 from tests.process.load.world import TOPIC
 from tests.process.upgrade_jobs import long_jobs
 from tests.proof.history import Recorder
 from tests.proof.screen import print_verdict
-from tests.tidy.repository import ROOT
+from tests.support.releases import CURRENT, PREVIOUS, Version, extract, level_of
 
-#: The commits of the released versions, newest first.
-RELEASED: Final = (
-    "b3045f4c",
-    "acac091b",
-    "994c856d",
-    "ca23d066",
-    "4b901be1",
-    "e9666b98",
-    "b0dd81d9",
-    "331f9415",
-    "125d5f5a",
-    "7a1395b0",
-    "6ebb941a",
-    "8d2c59e",
-)
-#: The last release whose clusters had no workers.
-BEFORE_MACHINES: Final = "331f9415"
-_SOURCE_ROOTS: Final = ("node", "raft", "wal", "sched", "client")
 _FILLERS: Final = 50
 _STEP_TIMEOUT_S: Final = 300.0
-
-#: The command prefix that selects a version; empty for the current one.
-Version = tuple[str, ...]
-CURRENT: Final[Version] = ()
-
-
-def level_of(version: Version) -> int:
-    """Return the highest feature level that a version supports."""
-    probe = "import chronosdb.raft as r; print(int(getattr(r, 'LATEST_LEVEL', 0)))"
-    return int(subprocess.check_output([*version, sys.executable, "-c", probe]))
-
-
-def extract(revision: str, directory: Path) -> Version:
-    """Extract the sources of a commit into `directory`."""
-    directory.mkdir()
-    command = ["git", "archive", revision, *_SOURCE_ROOTS]
-    archive = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=False)
-    if archive.returncode:
-        raise click.ClickException(f"{revision} is not in this clone: run `git fetch --unshallow`")
-    subprocess.run(["tar", "-xf", "-"], cwd=directory, input=archive.stdout, check=True)
-    if find_spec("plyvel") is None:  # The first release knows only this name of the binding.
-        (directory / "wal" / "plyvel.py").write_text("from plyvel_next import *\n")
-    paths = os.pathsep.join(str(directory / root) for root in _SOURCE_ROOTS)
-    version = ("env", f"PYTHONPATH={paths}")
-    probe = "import chronosdb.client as c; print(c.__file__)"
-    imported = subprocess.check_output([*version, sys.executable, "-c", probe], text=True)
-    assert imported.startswith(str(directory)), imported
-    return version
 
 
 async def run_released_client(released: Version, servers: str, *credentials: str) -> None:
@@ -119,24 +70,15 @@ class RollingUpgrade(Load):
         credentials = self.cluster.credentials.values()
         await run_released_client(self._released, self.cluster.servers, *credentials)
 
-    def _newer_options(self) -> tuple[str, ...]:
-        return ()  # `_restart` passes them to the current version.
-
     async def disturb(self) -> None:
-        # Leases outlast a change of leader only from feature level 4 on.
-        self.world.recorder.saw("settings", {**SETTINGS, "lease_grace_ms": 0})
         await self._expect_not_finalized()
         outcomes: dict[str, int] = {}
-        jobs = long_jobs(self._directory, self.cluster, (self._released, CURRENT), outcomes)
-        # Older versions lack some of the group modes.
-        async with jobs if self._level >= FeatureLevel.V2 else nullcontext():
+        async with long_jobs(self._directory, self.cluster, (self._released, CURRENT), outcomes):
             await self._upgrade(kill=False)
             await self._roll_back()
             await self._upgrade(kill=True)
             await self._finalize()
-        faults = ["lost"]
-        if self._level >= FeatureLevel.V4:
-            faults += ["started twice", "overlapping"]
+        faults = ("lost", "started twice", "overlapping")
         self.stage.problems += [f"long jobs were {one}" for one in faults if outcomes.get(one)]
 
     async def _upgrade(self, *, kill: bool) -> None:
@@ -178,15 +120,9 @@ class RollingUpgrade(Load):
 
     async def _expect_not_finalized(self) -> None:
         async with self._connect() as db:
-            if self._level:
-                with suppress(Conflict):  # Before the first upgrade, there is nothing to finalize.
-                    await db.cluster.finalize_upgrade()
-                assert (await db.cluster.upgrade_status()).feature_level == self._level
-                return
-            with pytest.raises(Conflict, match=r"older version|no reachable node"):
+            with suppress(Conflict):  # Before the first upgrade, there is nothing to finalize.
                 await db.cluster.finalize_upgrade()
-            with pytest.raises(Conflict, match="needs feature level"):
-                await db.update_topic(TOPIC, max_pending=10**9)
+            assert (await db.cluster.upgrade_status()).feature_level == self._level
 
     async def _fill_metadata_log(self) -> None:
         """Force a compaction with commands that are logged and then rejected."""
@@ -220,7 +156,7 @@ class RollingUpgrade(Load):
                 assert await process.stop(timeout_s=60) == 0
                 saw("stop", {"code": 0}, name)
             yield
-            process.wrapper = version or ("env", "CHRONOS_CLOCK_TRUST_AFTER=0s")
+            process.wrapper = version
             saw("start", {}, name)
             await self.cluster.start(name)
             saw("serving", {}, name)
@@ -277,34 +213,21 @@ async def _continue_life(db: Client, number: int) -> None:
 
 
 @click.command()
-@click.option(
-    "--released",
-    "revisions",
-    multiple=True,
-    default=RELEASED,
-    show_default=True,
-    help="A git commit. Repeatable.",
-)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--rate", type=click.FloatRange(min=10), default=1000.0, show_default=True)
-@click.option("--secure", is_flag=True, help="Use TLS and authentication; not with 8d2c59e.")
-def main(revisions: tuple[str, ...], seed: int, rate: float, secure: bool) -> None:
-    """Roll a cluster from each release to this version and back under load; check the history."""
-    sys.exit(not all(_upgrade_from(revision, seed, rate, secure=secure) for revision in revisions))
-
-
-def _upgrade_from(revision: str, seed: int, rate: float, *, secure: bool) -> bool:
-    """Run the whole test from one release, and return whether every guarantee was kept."""
-    click.echo(f"upgrading from {revision}")
+@click.option("--secure", is_flag=True, help="Use TLS and authentication.")
+def main(seed: int, rate: float, secure: bool) -> None:
+    """Roll a cluster from the last release to this version and back under load; check the history."""
+    click.echo(f"upgrading from {PREVIOUS}")
     with workplace("chronos-upgrade-") as place:
-        released = extract(revision, place.path / "released")
+        released = extract(PREVIOUS, place.path / "released")
         trio.run(upgrade_standalone, released, place.path)
-        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1, varies_fsync=False, secure=secure)
+        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1, secure=secure)
         result, verdict = run_load(place.path, plan, partial(RollingUpgrade, released))
         print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)
         place.keep = not result.kept
     click.echo(result.summary())
-    return result.kept
+    sys.exit(not result.kept)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The backup command of a release goes on working against today's node."""
+"""The backup command of the last release goes on working against today's node."""
 
 import subprocess
 import sys
@@ -6,12 +6,12 @@ import sys
 import pytest
 
 from chronosdb.client.sync import connect
-from tests.process.rolling_upgrade import extract
+from tests.support.releases import PREVIOUS, extract
 
 
 @pytest.mark.long
-def test_the_command_of_0_6_0_backs_up_a_split_topic(server, tmp_path):
-    released = extract("b0dd81d9", tmp_path / "released")
+def test_the_command_of_the_last_release_backs_up_a_split_topic(server, tmp_path):
+    released = extract(PREVIOUS, tmp_path / "released")
     with connect(server, timeout=60) as db:
         db.create_topic("orders")
         db.publish("orders", "later", after="30d")

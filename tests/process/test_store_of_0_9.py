@@ -12,7 +12,7 @@ from chronosdb.client.sync import connect
 from chronosdb.wal import LevelKV
 from tests.contrib.django_site import backend, settings_of, write_site
 from tests.process.programs import Program
-from tests.process.rolling_upgrade import extract
+from tests.support.releases import extract
 from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.long

@@ -98,11 +98,9 @@ def _silences(view):
             lost_s = min([life.left_s + timeout_s / 2, *cuts])
             found.append((life.left_s, life.left_s + timeout_s + 2.5, lost_s))
         for begin_s, end_s in life.stalls:
-            # Before 0.6.0, a frozen worker keeps its buffer.
-            keeps_s = inf if life.plan.release == "0.5.0" else 2 * timeout_s
             cuts = [life.left_s, *life.evicted_s, *(a for a, b in changes if b >= begin_s)]
             lost_s = min(end_s, begin_s + timeout_s / 2, *cuts)
-            found.append((begin_s, min(end_s, begin_s + keeps_s), lost_s))
+            found.append((begin_s, min(end_s, begin_s + 2 * timeout_s), lost_s))
     return found
 
 

@@ -86,9 +86,9 @@ def outcomes_are_true(view):
         if outcome is None or outcome.state != "acked" or not calls or view.rewinds:
             continue
         last = calls[-1]
-        if last.has_failed or last.told_s < inf or last.life.was_killed or last.life.plan.release:
+        if last.has_failed or last.told_s < inf or last.life.was_killed:
             continue
-        if view.program.is_upgrading or (view.around.outages and last.life.left_s < inf):
+        if view.around.outages and last.life.left_s < inf:
             continue
         yield Judged(1)
         fails = last.life.plan.kind in FRAMEWORKS and job.then == "fail"
@@ -105,7 +105,7 @@ def success_follows_the_work(view):
     for reading in view.history.read("ends"):
         job, outcomes = reading.value
         outcome = outcomes.get(view.group.name)
-        if outcome is None or view.program.is_upgrading:
+        if outcome is None:
             continue
         yield Judged(1)
         is_done = any(one.end_s <= reading.end_s for one in view.by_job.get(job, []))

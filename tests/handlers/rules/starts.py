@@ -337,7 +337,7 @@ def key_rate(view):
 
 
 def _is_charged_at_start(call):
-    return call.life.plan.kind in {*WORKERS, "celery", "django"} and not call.life.plan.release
+    return call.life.plan.kind in {*WORKERS, "celery", "django"}
 
 
 def group_rate(view):
@@ -362,8 +362,7 @@ def group_rate(view):
 
 def keys_take_turns(view):
     """A new key's event waits for a few of any other key's, once it is clear that it must wait."""
-    is_current = not any(one.release for one in view.group.consumers)
-    if view.group.mode != "fair" or not is_current or not view.group.kinds <= set(WORKERS):
+    if view.group.mode != "fair" or not view.group.kinds <= set(WORKERS):
         return
     program = view.program
     slots = sum(one.concurrency * (1 + program.has_priorities) for one in view.group.consumers)

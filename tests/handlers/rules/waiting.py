@@ -339,7 +339,7 @@ def batches_stay_large(view):
             small = small + 1 if len(waiting) >= 50 and len(list(batch)) < 10 else 0
             if small == 5:
                 text = f"its batch at {start_s:.1f} was the fifth small one"
-                yield f"{text}, beside {len(waiting)} waiting keys", life.plan.release
+                yield f"{text}, beside {len(waiting)} waiting keys"
 
 
 def stopped_handlers_are_told(view):
@@ -347,7 +347,7 @@ def stopped_handlers_are_told(view):
     around = view.around
     for call in view.calls:
         plan = call.life.plan
-        if plan.release or plan.kind in {"batches", "celery", "fetch"}:
+        if plan.kind in {"batches", "celery", "fetch"}:
             continue
         for stop in around.ledger.stops(call.job):
             begin_s = max(stop.returned_s, call.start_s)

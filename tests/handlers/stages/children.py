@@ -17,29 +17,28 @@ import trio
 from tests.handlers.history import Call, Life
 from tests.handlers.periods import overlap
 from tests.handlers.producers import NotSent
-from tests.process.rolling_upgrade import extract
+from tests.support.releases import PREVIOUS, extract
 from tests.tidy.repository import ROOT
 
-RELEASES = {"0.5.0": "331f9415", "0.6.0": "b0dd81d9"}
 _PROGRAMS = Path(__file__).with_name("programs")
 
 
 @cache
-def sources_of(release):
-    """Return the PYTHONPATH of a released version. Its sources stay in `build/`, compiled."""
-    home = ROOT / "build/releases" / release
+def released_sources():
+    """Return the PYTHONPATH of the last release. Its sources stay in `build/`, compiled."""
+    home = ROOT / "build/releases" / PREVIOUS
     if not home.exists():
         home.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=home.parent) as temporary, suppress(OSError):
-            extract(RELEASES[release], Path(temporary, "sources"))
+            extract(PREVIOUS, Path(temporary, "sources"))
             Path(temporary, "sources").rename(home)  # Another program may have been faster.
     return os.pathsep.join(map(str, home.iterdir()))
 
 
 @asynccontextmanager
-async def _running(stage, name, command, settings, release="", **pipes):
+async def _running(stage, name, command, settings, is_released=False, **pipes):
     """Run a program in a process group of its own, and kill that group in the end."""
-    paths = [str(_PROGRAMS), *([sources_of(release)] if release else [])]
+    paths = [str(_PROGRAMS), *([released_sources()] if is_released else [])]
     environment = os.environ | {
         "GENERATOR": json.dumps(stage.settings | settings),
         "PYTHONPATH": os.pathsep.join(paths),
@@ -101,7 +100,7 @@ class ChildConsumer:
         settings = {"log": str(self._log), "group": life.group.name, "mode": life.group.mode}
         settings |= {"kind": life.plan.kind, "options": life.plan.options}
         self._log.touch()
-        arguments = self._world.stage, self._name, self._command(), settings, life.plan.release
+        arguments = self._world.stage, self._name, self._command(), settings, life.plan.is_released
         async with _running(*arguments) as self._process:
             while self._process.returncode is None and not life.was_killed:
                 await trio.sleep(0.2)
@@ -199,11 +198,11 @@ class ChildProducer:
 
 
 @asynccontextmanager
-async def child_producer(stage, name, release):
+async def child_producer(stage, name):
     command = [sys.executable, "-m", "producer"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     settings = {"kind": name.split()[0]}
-    async with _running(stage, name, command, settings, release, **pipes) as process:
+    async with _running(stage, name, command, settings, name == "released", **pipes) as process:
         producer = ChildProducer(process)
         await producer.ask("prepare")
         yield producer

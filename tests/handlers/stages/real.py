@@ -16,12 +16,10 @@ import trio
 
 from bench.host import free_ports
 from chronosdb.client import Seams
-from chronosdb.raft import LATEST_LEVEL
 from tests.handlers.producers import IN_CHILDREN
-from tests.handlers.stages.children import RELEASES, ChildConsumer, child_producer, sources_of
+from tests.handlers.stages.children import ChildConsumer, child_producer, released_sources
 from tests.process.harness import NodeDied, chronos, free_port
 from tests.process.machine_cluster import Machine
-from tests.process.rolling_upgrade import level_of
 from tests.process.typescript.toolchain import build
 from tests.support.reasons import note_clock_error
 from tests.support.searching import searchable
@@ -62,7 +60,7 @@ class RealMachine:
         self.workers = 1
         #: The most workers that it has served with.
         self._most_workers = 1
-        self.release = ""
+        self.is_released = False
         kafka_port = free_ports(4)[0]
         self.kafka = "127.0.0.1", kafka_port
         self.process = Machine(stage.folder, name, kafka_listen=f"127.0.0.1:{kafka_port}")
@@ -88,9 +86,7 @@ class RealMachine:
         if self._aside.exists():
             self.process.data_dir.unlink()
             self._aside.rename(self.process.data_dir)
-        path = os.pathsep.join(
-            [str(_FAULTS), *([sources_of(self.release)] if self.release else [])]
-        )
+        path = os.pathsep.join([str(_FAULTS), *([released_sources()] if self.is_released else [])])
         self.process.wrapper = "env", f"PYTHONPATH={path}", f"CLOCK_ERRORS={self._errors}"
         self.process.settings["workers"] = self.workers
         await self.process.launch()
@@ -246,8 +242,7 @@ class Processes:
         used = {step[1] for step in program.steps if step[1:2] and step[1] in IN_CHILDREN}
         used |= {f"celery {step[0]}" for step in program.steps if step[0] in {"revoke", "ping"}}
         for name in sorted(used):
-            release = list(RELEASES)[program.seed % 2] if name == "released" else ""
-            producer = child_producer(self, name, release)
+            producer = child_producer(self, name)
             self._producers[name] = await self._stack.enter_async_context(producer)
 
     def producer(self, name):
@@ -348,13 +343,12 @@ class RealStage(Processes):
         await self._on_all(self._start)
 
     async def _run_former_version(self):
-        levels = {one: level_of(("env", f"PYTHONPATH={sources_of(one)}")) for one in RELEASES}
         for machine in self.machines:
-            machine.release = max(one for one, level in levels.items() if level < LATEST_LEVEL)
+            machine.is_released = True
         await self._on_all(self._start)
         await self._on_all(RealMachine.stop)
         for machine in self.machines:
-            machine.release = ""
+            machine.is_released = False
 
     async def _restore(self, machine, backup, is_paused):
         disk = backup.vault.disk

@@ -38,7 +38,7 @@ async def split(world, span, factor):
     async with world.locks["split"]:
         span.begin_s = trio.current_time()
         target = factor * (await world.insist(db.topic, topic)).partitions
-        if target > PARTITIONS_MAX or not await _is_finalized(world):
+        if target > PARTITIONS_MAX:
             span.outcome = "skipped"
             return
         await world.insist(db.split_topic, topic, target, wait=False, despite=Conflict)
@@ -48,13 +48,6 @@ async def split(world, span, factor):
                 # The later phases are short, and the earlier ones can take minutes.
                 await trio.sleep(0.005 if trio.current_time() < span.begin_s + 3 else POLL_S)
         span.outcome = "done" if status.partitions == target else f"{status.phase}: {status.detail}"
-
-
-async def _is_finalized(world):
-    if not world.program.is_upgrading:
-        return True
-    status = await world.insist(world.db.cluster.upgrade_status)
-    return status.feature_level == status.supported_level
 
 
 async def cancel_split(world, _span):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.process.harness import NodeDied, http_get
 from tests.process.machine_cluster import assert_whole, fill, machine_cluster
-from tests.process.rolling_upgrade import BEFORE_MACHINES, extract
+from tests.support.releases import extract
 
 pytestmark = pytest.mark.soak
 
@@ -71,23 +71,6 @@ async def test_a_worker_that_0_6_0_admitted_and_could_not_start_is_retired(clust
         await cluster.settled("a")
         await cluster.until(has_problems())
     await assert_whole(cluster)
-
-
-async def test_status_shows_the_workers_that_wait_and_the_port_in_their_way(cluster, tmp_path):
-    machine = cluster.plan("a", node_id="a", finalize_upgrade_after="0s")
-    machine.wrapper = extract(BEFORE_MACHINES, tmp_path / "released")
-    await machine.restart(initial_cluster=f"a={machine.peer_address}")
-    machine.wrapper = ()
-    with occupy(machine) as other:
-        await machine.restart(workers=2)
-        status = await cluster.until(has_problems())
-        [notice] = [one for one in status.notices if one.kind == "workers_waiting"]
-        assert "when the upgrade is finalized" in notice.message
-        assert f"127.0.0.1:{other.getsockname()[1]}" in notice.message
-        await cluster.command("upgrade", "finalize", "--yes")
-        await cluster.until(has_problems("node_down"))
-        assert await http_get(machine.http, "/ready") == (200, "READY")
-    await cluster.settled("a", "a.2")
 
 
 async def test_every_message_about_a_lost_worker_names_the_step_that_replaces_it(cluster):

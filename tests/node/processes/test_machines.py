@@ -12,8 +12,8 @@ from chronosdb.common.tls import client_context
 from tests.process import conversions
 from tests.process.harness import chronos, http_get
 from tests.process.machine_cluster import EVENTS, assert_whole, fill, machine_cluster
-from tests.process.rolling_upgrade import BEFORE_MACHINES, extract
 from tests.support.pki import Pki
+from tests.support.releases import PREVIOUS, extract
 from tests.support.waiting import until
 
 
@@ -68,7 +68,7 @@ async def test_standalone_workers_become_the_first_machine_of_a_cluster(cluster)
 
 @pytest.mark.soak
 async def test_a_released_node_takes_every_form_although_killed_in_each_step(tmp_path):
-    released = extract(BEFORE_MACHINES, tmp_path / "released")
+    released = extract(PREVIOUS, tmp_path / "released")
     await conversions.convert(tmp_path, released, "standalone", 1, Random(0))
 
 
@@ -82,24 +82,6 @@ async def test_a_worker_that_lost_its_directory_is_replaced_once_it_is_removed(c
     assert "chronos cluster remove a.2 --force" in cluster["a"].log_text()
     await cluster.command("remove", "a.2", "--force", "--yes")
     await cluster.settled("a", "a.2-2")
-
-
-@pytest.mark.soak
-async def test_further_workers_wait_until_a_rolling_upgrade_is_finalized(cluster, tmp_path):
-    machine = cluster.plan("a", node_id="a", finalize_upgrade_after="0s")
-    released = machine.wrapper = extract(BEFORE_MACHINES, tmp_path / "released")
-    await machine.restart(initial_cluster=f"a={machine.peer_address}")
-    machine.wrapper = ()
-    await machine.restart(workers=2)
-    assert list(machine.pids()) == ["a"]
-    assert await http_get(machine.http, "/in-sync") == (200, "READY")
-
-    machine.wrapper = released
-    await machine.restart(workers=1)
-    machine.wrapper = ()
-    await machine.restart(workers=2)
-    await cluster.command("upgrade", "finalize", "--yes")
-    await cluster.settled("a", "a.2")
 
 
 @pytest.mark.soak

@@ -7,11 +7,11 @@ import pytest
 from bench.host import free_ports
 from bench.node_process import NodeProcess
 from tests.process.http_protocol.cases import EVENT
-from tests.process.rolling_upgrade import extract
+from tests.support.releases import PREVIOUS, extract
 
 
 @contextmanager
-def prepared(directory, workers=1, *, is_released=False):
+def prepared(directory, workers=1):
     """Run a node that has the topic and event of the cases, and yield its HTTP address."""
     address, peers, *_ = (f"127.0.0.1:{port}" for port in free_ports(4))
     options = ("--workers", str(workers), "--workers-port", "0", "--peer-listen", peers)
@@ -22,8 +22,7 @@ def prepared(directory, workers=1, *, is_released=False):
             http.put(url).raise_for_status()
             http.post(url + "/events", content=EVENT).raise_for_status()
         yield address
-    if not is_released:
-        assert "unexpected error" not in (directory / "stderr.txt").read_text()
+    assert "unexpected error" not in (directory / "stderr.txt").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -40,14 +39,14 @@ def supervisor(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    """The address of a node of 0.10.0, which served all HTTP with Hypercorn and Starlette."""
+    """The address of a node of the last release."""
     directory = tmp_path_factory.mktemp("released")
     try:
-        _, variable = extract("994c856d", directory / "source")
+        _, variable = extract(PREVIOUS, directory / "source")
     except click.ClickException as error:
         pytest.skip(error.message)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(*variable.split("=", 1))
-        with prepared(directory, is_released=True) as found:
+        with prepared(directory) as found:
             patch.undo()
             yield found

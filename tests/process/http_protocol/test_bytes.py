@@ -24,26 +24,15 @@ def port(request):
 
 
 def comparable(outcome):
-    """Leave out the values that change, and the framing of probes, which 0.10.0 sent in chunks."""
+    """Leave out the values that change."""
     for reply in outcome[0]:
         for name in reply.headers.keys() & {b"date", b"chronos-feature-level"}:
             reply.headers[name] = b""
-        if reply.headers.get(b"content-type", b"").startswith(b"text/plain"):
-            reply.headers.pop(b"content-length", None)
-            reply.headers.pop(b"transfer-encoding", None)
-    return [without_additions(reply) for reply in outcome[0]], outcome[1]
+    return [without_age(reply) for reply in outcome[0]], outcome[1]
 
 
-#: By status, the fields that 0.10.0 lacked: a duplicate's age, and the name of a missing topic.
-ADDITIONS = {
-    200: rb'("duplicate":true,[^{}]*),"age_ms":\d+',
-    404: rb'("details":\{)"topic":"\w+",?',
-}
-
-
-def without_additions(reply):
-    pattern = ADDITIONS.get(reply.status)
-    body = re.sub(pattern, rb"\1", reply.body) if pattern else reply.body
+def without_age(reply):
+    body = re.sub(rb',"age_ms":\d+', b"", reply.body)
     if body == reply.body:
         return reply
     length = int(reply.headers[b"content-length"]) - len(reply.body) + len(body)

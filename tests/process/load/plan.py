@@ -38,8 +38,6 @@ class Plan:
     #: The retention time and dedup window; 0 keeps everything.
     retention_s: float = 0.0
     node_options: tuple[str, ...] = ()
-    #: Whether odd seeds turn on `async_fsync`, which nodes before 0.4.0 lack.
-    varies_fsync: bool = True
     healed_ms: int = HEALED_MS
     #: Whether a cluster uses TLS and authentication.
     secure: bool = False
@@ -62,7 +60,7 @@ class Plan:
             *("--ack-timeout", "2s"),
             *("--backoff", "100ms"),
             *("--backoff-max", "1s"),
-            *(("--async-fsync",) if self.varies_fsync and self.seed % 2 else ()),
+            *(("--async-fsync",) if self.seed % 2 else ()),
             *("--max-attempts", str(SETTINGS["max_attempts"])),
             *self.node_options,
         )

@@ -90,11 +90,8 @@ class Load:
         if self._alone:
             return Standalone(home, options, plan.faults, self._host)
         pki = Pki(directory / "pki") if plan.secure else None
-        return Cluster(home, options + self._newer_options(), cables=CableProcess(), pki=pki)
-
-    def _newer_options(self) -> tuple[str, ...]:
-        """Return a cluster's flags that released versions lack. Its logs must be still at the end."""
-        return "--clock-trust-after", "0s"
+        options += "--clock-trust-after", "0s"  # The logs must be still at the end.
+        return Cluster(home, options, cables=CableProcess(), pki=pki)
 
     def run(self) -> None:
         """Run the load, and append the nodes' logs to the history."""

@@ -1,4 +1,4 @@
-"""A worker, a blocking loop or a consumer of batches. It also runs with the client of a released version."""
+"""A worker, a blocking loop or a consumer of batches. It also runs with the client of the last release."""
 
 import asyncio
 import signal

@@ -17,9 +17,9 @@ from tests.process.outages.launching import COMMANDS, PRODUCER, program, python,
 from tests.process.outages.records import run_webhook_job
 from tests.process.outages.restarts.balancers import Balancers, balancers
 from tests.process.outages.restarts.cells import Cell
-from tests.process.rolling_upgrade import extract
 from tests.process.typescript.toolchain import build
 from tests.support.pki import Pki
+from tests.support.releases import extract
 from tests.support.waiting import until
 
 #: The consumers whose topics have their names.
