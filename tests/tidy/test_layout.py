@@ -40,13 +40,6 @@ def test_exported_names_exist_and_are_unique(package: str) -> None:
     assert [name for name in module.__all__ if not hasattr(module, name)] == []
 
 
-@pytest.mark.parametrize(
-    "name", sorted(path.stem for path in (ROOT / "client/chronosdb/wire/moved").glob("[!_]*.py"))
-)
-def test_a_moved_module_keeps_its_released_name(name: str) -> None:
-    assert import_module(f"chronosdb.wire.{name}") is import_module(f"chronosdb.common.{name}")
-
-
 @pytest.mark.long
 def test_every_module_has_a_docstring() -> None:
     assert [path for path in SOURCES if not ast.get_docstring(ast.parse(read(path)))] == []

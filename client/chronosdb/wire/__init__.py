@@ -21,7 +21,3 @@ __all__ = [
     "epoch_ms",
     "partition_for",
 ]
-
-# Some modules that are now in `chronosdb.common` were released as part of this package. The folder
-# `moved` keeps their former names, such as `chronosdb.wire.tls`, importable.
-__path__ = [*__path__, __path__[0] + "/moved"]

@@ -1,3 +1,0 @@
-"""The released import path of `chronosdb.wire.meta`."""
-
-from chronosdb.wire.meta import *  # noqa: F403

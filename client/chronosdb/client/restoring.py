@@ -1,3 +1,0 @@
-"""The released import path of `chronosdb.common.bulk`."""
-
-from chronosdb.common.bulk import *  # noqa: F403

@@ -1,1 +1,0 @@
-"""Aliases that keep released module names working. `chronosdb.wire` searches this folder."""
