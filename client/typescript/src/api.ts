@@ -88,22 +88,9 @@ export class Api {
     return this.#links.length;
   }
 
-  /**
-   * Whether the cluster has feature level 4: cooperative workers, numbered pulls, and options for
-   * each event of a batch.
-   */
-  get hasLevel4(): boolean {
-    return (this.#level ?? 0) >= 4;
-  }
-
-  /** Whether the cluster has feature level 7: independent events, watches, and `wait` in `extend`. */
-  get hasLevel7(): boolean {
-    return (this.#level ?? 0) >= 7;
-  }
-
-  /** Whether the cluster has feature level 9: jobs' statuses, results and progress. */
-  get hasLevel9(): boolean {
-    return (this.#level ?? 0) >= 9;
+  /** The cluster's feature level, or 0 if no response has said. */
+  get level(): number {
+    return this.#level ?? 0;
   }
 
   /** Make a request that is safe to repeat. */

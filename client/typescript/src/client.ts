@@ -264,7 +264,7 @@ export class Client {
     const { start, end, key, task, ...flags } = selection;
     const where = { ...encodeFilter({ start, end, key, task }), ...flags };
     // Choose the id here, so that it also covers the events of a request whose response is lost.
-    const ownId = this.#api.hasLevel4 ? randomBytes(16).toString("hex") : undefined;
+    const ownId = randomBytes(16).toString("hex");
     let cancel_id: string | undefined;
     const total = await changeAll(async (cursor) => {
       const request = { path: { topic }, body: { ...where, cursor, cancel_id: ownId } };

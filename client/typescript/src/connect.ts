@@ -5,6 +5,9 @@ import { Link, type TlsOptions } from "./link.js";
 import { ExtraTries } from "./tries.js";
 import { checkFields, text, timerMs, type Duration } from "./values.js";
 
+/** The feature level of the previous release. */
+const OLDEST_LEVEL = 9;
+
 export interface ConnectOptions {
   token?: string;
   /** For https:// URLs. Without `ca`, the authorities that Node trusts apply. */
@@ -31,6 +34,7 @@ export async function connect(
   const api = new Api(links, timerMs("timeout", timeout));
   try {
     await logIn(api);
+    checkLevel(api);
   } catch (error) {
     api.close();
     if (!isUnanswered(error)) throw error;
@@ -74,6 +78,17 @@ async function logIn(api: Api): Promise<void> {
       "the node requires a login: give token, or tls.cert and tls.key",
     );
   }
+}
+
+/** Refuse a cluster that lacks what this client sends. A proxy may have dropped the header. */
+function checkLevel({ level, isProxied }: Api): void {
+  if (level >= OLDEST_LEVEL || (level === 0 && isProxied)) return;
+  throw new ChronosError(
+    "protocol",
+    `the cluster is too old for this client: it is at feature level ${level}, and the client needs ` +
+      `${OLDEST_LEVEL}; upgrade the nodes and run \`chronos cluster upgrade finalize\`, or install ` +
+      "the client version that matches them",
+  );
 }
 
 function isUnanswered(error: unknown): error is ChronosError {

@@ -25,7 +25,7 @@ export interface Exchange {
 export interface Reply {
   status: number;
   text: string;
-  /** The cluster's feature level; 0 if the node is too old to say. */
+  /** The cluster's feature level; 0 if the response does not say. */
   level: number;
   /** The node's warning about a change that succeeded, but may be undone later. */
   warning: string | undefined;

@@ -184,13 +184,11 @@ export class Publisher {
   async #drain(lane: Lane, onEmpty: () => void): Promise<void> {
     for (;;) {
       await nextTurn(); // Let the callers that were just answered queue their next events.
-      const first = lane.waiting[0]?.options;
-      if (!first) break;
+      if (lane.waiting.length === 0) break;
       let bytes = 0;
-      const end = lane.waiting.findIndex(({ json, options: { acks, replace } }, n) => {
+      const end = lane.waiting.findIndex(({ json }, n) => {
         bytes += Buffer.byteLength(json);
-        const mayJoin = this.#api.hasLevel4 || (acks === first.acks && replace === first.replace);
-        return n > 0 && (bytes > REQUEST_BYTES || n === REQUEST_EVENTS || !mayJoin);
+        return n > 0 && (bytes > REQUEST_BYTES || n === REQUEST_EVENTS);
       });
       const entries = lane.waiting.splice(0, end < 0 ? Infinity : end);
       for (const { follows } of entries) if (follows) await follows;
@@ -333,10 +331,10 @@ export class Publisher {
 
   /**
    * Return the requests that replace a refused one, so that a bad event fails no other. The node
-   * finds the bad ones, unless it is too old or the request is too large.
+   * finds the bad ones, unless the request is too large.
    */
   #isolate(entries: Entry[], error: ChronosError): Entry[][] {
-    if (this.#api.hasLevel7 && error.code !== "too_large" && !entries.every(isIndependent)) {
+    if (error.code !== "too_large" && !entries.every(isIndependent)) {
       for (const { options } of entries) options.independent = true;
       return [entries];
     }
@@ -345,14 +343,8 @@ export class Publisher {
   }
 
   #request({ topic }: Lane, entries: Entry[]) {
-    const { hasLevel4 } = this.#api;
-    const events = entries.map((entry) => {
-      // An older node refuses these options, which is better than losing them.
-      const { max_wait, if_pending, until } = entry.options;
-      return hasLevel4 || max_wait || if_pending || until ? withOptions(entry) : entry.json;
-    });
-    const { acks, replace } = entries[0]?.options ?? {};
-    const query = hasLevel4 ? { retry: false } : { acks, replace };
+    const events = entries.map(withOptions);
+    const query = { retry: false };
     return { path: { topic }, query, body: `{"events":[${events.join(",")}]}` };
   }
 

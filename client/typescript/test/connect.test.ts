@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 import { connect } from "../src/index.js";
-import { Cable, client, fails, given, outcome } from "./support.js";
+import { Cable, client, fails, given, intercept, outcome } from "./support.js";
 
 const secure = given("SECURE_URL");
 const token = given("TOKEN");
@@ -74,6 +74,24 @@ describe("connect", { concurrency: true }, () => {
     const cable = await Cable.lay();
     cable.state = "silent";
     assert((await fails(connect(cable.url, { timeout: "100ms" }), "timeout")).retryable);
+  });
+
+  for (const level of ["8", ""]) {
+    it(`refuses a cluster whose feature level is "${level}"`, async () => {
+      let requests = 0;
+      const url = await intercept({ "chronos-feature-level": level }, () => {
+        requests += 1;
+        return Promise.resolve(undefined);
+      });
+      const error = await fails(connect(url), "protocol", /too old.*upgrade finalize/);
+      assert(!error.retryable);
+      assert(requests <= 2, `${requests} requests`); // A slow one gets an extra try.
+    });
+  }
+
+  it("accepts a proxy that drops the feature level", async (t) => {
+    const headers = { "chronos-feature-level": "", via: "1.1 proxy" };
+    await client(t, await intercept(headers, () => Promise.resolve(undefined)));
   });
 
   it("refuses calls after close", async (t) => {

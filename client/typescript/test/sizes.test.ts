@@ -1,10 +1,10 @@
-// Many calls, refused events and leases at once, also with nodes below feature level 7.
+// Many calls, refused events and leases at once.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Admission } from "../src/admission.js";
-import type { ChronosError, Delivery } from "../src/index.js";
+import type { ChronosError } from "../src/index.js";
 import {
   Cable,
   client,
@@ -18,8 +18,6 @@ import {
   until,
   watchBatches,
 } from "./support.js";
-
-const OLDER = { "chronos-feature-level": "6" };
 
 describe("many calls at once", { concurrency: true }, () => {
   it("wait in order beyond their timeout, while earlier ones are served", async () => {
@@ -55,15 +53,14 @@ describe("many calls at once", { concurrency: true }, () => {
 });
 
 describe("a batch of which half is refused", { concurrency: true }, () => {
-  for (const [cause, bad, replace, headers, most] of [
-    ["a malformed time", { at: "soon" }, false, {}, 2],
-    ["a long delay", { after: "9d" }, false, {}, 5],
-    ["a replacement's long delay", { after: "9d" }, true, {}, 10],
-    ["a long delay at an older node", { after: "9d" }, false, OLDER, 39],
+  for (const [cause, bad, replace, most] of [
+    ["a malformed time", { at: "soon" }, false, 2],
+    ["a long delay", { after: "9d" }, false, 5],
+    ["a replacement's long delay", { after: "9d" }, true, 10],
   ] as const) {
     it(`takes at most ${most} requests for ${cause}`, async (t) => {
       const { topic } = await setUp(t, { settings: { max_delay_ms: "1d" } });
-      const { url, batches } = await watchBatches(headers);
+      const { url, batches } = await watchBatches();
       const db = await client(t, url);
       const calls = numbered(20).map(async (event, n) => {
         const call = db.publish(topic, n % 2 ? { ...event, ...bad } : event, { replace });
@@ -77,48 +74,28 @@ describe("a batch of which half is refused", { concurrency: true }, () => {
 });
 
 describe("a worker's leases", { concurrency: true }, () => {
-  for (const [node, headers, details] of [
-    ["a node", {}, { unreachable: [0] }],
-    ["an older node", OLDER, {}],
-  ] as const) {
-    it(`share a renewal, except while ${node} cannot reach a partition`, async (t) => {
-      const { db, topic } = await setUp(t, { partitions: 3 });
-      await db.publishMany(topic, numbered(12));
-      let isDown = false;
-      const renewed = new Set<string>();
-      const url = await intercept(headers, (path, body) => {
-        const partitions = path.endsWith("/extend") ? partitionsOf(body) : "";
-        const problem = { code: "overloaded", detail: "no leader", retryable: true, details };
-        renewed.add(partitions);
-        const isRefused = isDown && partitions.includes("0");
-        return Promise.resolve(isRefused ? [503, JSON.stringify(problem)] : undefined);
-      });
-      const { open, opened } = gate();
-      (await client(t, url)).worker(topic, "g", () => opened, { concurrency: 12 });
-      await until(() => renewed.has("012"));
-      isDown = true;
-      renewed.clear();
-      await until(() => renewed.has("0") && renewed.has("12"));
-      isDown = false;
-      renewed.clear();
-      await until(() => renewed.has("012"));
-      open();
-    });
-  }
-
-  it("survive if an older node is silent about another partition", async (t) => {
-    const { db, topic } = await setUp(t, { partitions: 3, settings: { ack_timeout_ms: 10_000 } });
+  it("share a renewal, except while a node cannot reach a partition", async (t) => {
+    const { db, topic } = await setUp(t, { partitions: 3 });
     await db.publishMany(topic, numbered(12));
-    const { open, opened } = gate();
-    const url = await intercept(OLDER, async (path, body) => {
-      if (path.endsWith("/extend") && partitionsOf(body).includes("0")) await opened;
-      return undefined;
+    let isDown = false;
+    const renewed = new Set<string>();
+    const url = await intercept({}, (path, body) => {
+      const partitions = path.endsWith("/extend") ? partitionsOf(body) : "";
+      const details = { unreachable: [0] };
+      const problem = { code: "overloaded", detail: "no leader", retryable: true, details };
+      renewed.add(partitions);
+      const isRefused = isDown && partitions.includes("0");
+      return Promise.resolve(isRefused ? [503, JSON.stringify(problem)] : undefined);
     });
-    const lost = new Set<number | undefined>();
-    const onError = (_: unknown, event?: Delivery) => lost.add(event?.partition);
-    (await client(t, url)).worker(topic, "g", () => opened, { concurrency: 12, onError });
-    await until(() => lost.size);
-    assert.deepEqual([...lost], [0]);
+    const { open, opened } = gate();
+    (await client(t, url)).worker(topic, "g", () => opened, { concurrency: 12 });
+    await until(() => renewed.has("012"));
+    isDown = true;
+    renewed.clear();
+    await until(() => renewed.has("0") && renewed.has("12"));
+    isDown = false;
+    renewed.clear();
+    await until(() => renewed.has("012"));
     open();
   });
 

@@ -151,9 +151,9 @@ export class Cable {
 }
 
 /** Start a proxy that collects the bodies of publishes. An extra try repeats one, and adds none. */
-export async function watchBatches(headers: http.OutgoingHttpHeaders = {}) {
+export async function watchBatches() {
   const batches = new Set<string>();
-  const url = await intercept(headers, (path, body) => {
+  const url = await intercept({}, (path, body) => {
     if (path.includes("/batch")) batches.add(body);
     return Promise.resolve(undefined);
   });

@@ -142,12 +142,7 @@ export class Calls {
       },
       report: (status, details = {}) => {
         if (!this.#calls.has(lease)) throw invalid("call report before the handler returns");
-        const verdict = verdictFor(status, details);
-        if (verdict !== "ack" && !this.#host.group.takesReports) {
-          const advice = "upgrade the nodes, and finalize the upgrade";
-          throw new ChronosError("conflict", `report needs feature level 9: ${advice}`);
-        }
-        call.reported = verdict;
+        call.reported = verdictFor(status, details);
       },
     };
   }

@@ -35,14 +35,14 @@ export interface Timing {
 type Pull = Pick<Body<"POST /topics/{topic}/groups/{group}/pull">, "limit" | "mode" | "start">;
 
 interface Insistent {
-  body: { receipts: string[]; worker?: Schemas["WorkerName"] };
+  body: { receipts: string[]; worker: Schemas["WorkerName"] };
   onSent?: () => void;
 }
 
 /** The node's limit for the events of a pull, and for the receipts of a request. */
 export const RECEIPTS_MAX = 1000;
 /**
- * How long after its wait a numbered pull is given up. That is safe, because the next pull tells
+ * How long after its wait a pull is given up. That is safe, because the next pull tells
  * the nodes which responses have arrived.
  */
 const OVERTIME_MS = 3000;
@@ -54,7 +54,7 @@ const AT_ONCE = { admission: null };
 export class Group {
   readonly #api: Api;
   readonly #path: GroupName;
-  readonly #name: Schemas["WorkerName"];
+  readonly #worker: Schemas["WorkerName"];
   readonly #wait: PullWait;
   readonly #haste = new Haste();
   /** For acks and claims. */
@@ -87,31 +87,13 @@ export class Group {
     this.#wait = new PullWait(pullWaitMs);
     this.#path = { topic: objectName("topic", topic), group: objectName("group", group) };
     const client = "chronosdb-typescript";
-    this.#name = { host: hostname(), pid: process.pid, client, member: randomUUID() };
+    const member = randomUUID();
+    this.#worker = { host: hostname(), pid: process.pid, client, member, cooperative: true };
     setMaxListeners(0, this.#requests.signal);
-  }
-
-  get #worker(): Schemas["WorkerName"] {
-    return this.isCooperative ? { ...this.#name, cooperative: true } : this.#name;
   }
 
   get #common() {
     return { path: this.#path, signal: this.#requests.signal };
-  }
-
-  /** Whether the nodes track the events that may have killed a worker. */
-  get isCooperative(): boolean {
-    return this.#api.hasLevel4;
-  }
-
-  /** Whether a renewal says which partitions it could not reach, and applies to the others. */
-  get namesUnreachable(): boolean {
-    return this.#api.hasLevel7;
-  }
-
-  /** Whether the nodes take reports. */
-  get takesReports(): boolean {
-    return this.#api.hasLevel9;
   }
 
   get isAborted(): boolean {
@@ -123,10 +105,10 @@ export class Group {
     return this.#wait.ms(this.#api.isProxied);
   }
 
-  /** Whether the nodes serve watches, and one may last long enough to save requests. */
+  /** Whether a watch may last long enough to save requests. */
   get canWatch(): boolean {
     const isLong = this.waitMs > 2 * SHORT_WAIT_MS;
-    return isLong && this.#api.hasLevel7 && !this.isAborted;
+    return isLong && !this.isAborted;
   }
 
   get nodes(): number {
@@ -137,10 +119,9 @@ export class Group {
   async pull(options: Pull): Promise<Schemas["Delivery"][]> {
     for (;;) {
       // A sole URL may be a balancer's.
-      const hastyMs = this.isCooperative && this.nodes === 1 ? this.#haste.overtimeMs() : undefined;
+      const hastyMs = this.nodes === 1 ? this.#haste.overtimeMs() : undefined;
       const isHasty = hastyMs !== undefined;
-      // Older nodes cannot take back a pull's events, so a closing worker waits for its response.
-      let waitMs = this.isCooperative ? this.waitMs : SHORT_WAIT_MS;
+      let waitMs = this.waitMs;
       if (isHasty) waitMs = this.#hasBacklog ? 0 : Math.min(waitMs, SHORT_WAIT_MS);
       const dueAt = performance.now() + waitMs;
       try {
@@ -158,18 +139,17 @@ export class Group {
   }
 
   async #pullOnce(options: Pull, waitMs: number, overtimeMs = OVERTIME_MS) {
-    const numbers = this.isCooperative && { serial: ++this.#serial, received: this.#received };
+    const numbers = { serial: ++this.#serial, received: this.#received };
     const body = { ...options, ...numbers, wait: `${waitMs}ms`, worker: this.#worker };
-    const { signal } = numbers ? this.#pulls : this.#requests;
+    const { signal } = this.#pulls;
     const request = { path: this.#path, body, purpose: "polls" as const, signal };
     const route = "POST /topics/{topic}/groups/{group}/pull";
-    const timeoutMs =
-      waitMs + (numbers ? Math.ceil(Math.min(overtimeMs, OVERTIME_MS)) : ATTEMPT_MS);
+    const timeoutMs = waitMs + Math.ceil(Math.min(overtimeMs, OVERTIME_MS));
     const sentAt = performance.now();
     this.#api.moveToUntried(this.#tried);
     try {
       const { events, unreachable } = await this.#api.once(route, request, timeoutMs);
-      if (numbers) this.#received = numbers.serial;
+      this.#received = numbers.serial;
       this.#wait.answered();
       this.#noteUnreachable(unreachable);
       return events;
@@ -211,13 +191,12 @@ export class Group {
 
   /** Ask the nodes whether these suspects may start. Throws if some may not. */
   async claim(receipts: string[]): Promise<void> {
-    if (!this.isCooperative) return;
     await this.#insist("claim", { body: { receipts, worker: this.#worker } });
   }
 
   /** Make one attempt to extend leases. `stop` has the receipts of the jobs that are to stop. */
   async extend(receipts: string[], ms: number, timing: Timing): Promise<{ stop?: string[] }> {
-    const wait = this.namesUnreachable ? `${timing.leadersMs}ms` : undefined;
+    const wait = `${timing.leadersMs}ms`;
     const body = { receipts, lease: `${ms}ms`, wait, worker: this.#worker };
     const request = { ...this.#common, body, purpose: "renewals" as const, ...timing.way };
     const route = "POST /topics/{topic}/groups/{group}/extend";
@@ -246,16 +225,13 @@ export class Group {
   }
 
   /**
-   * Send a verdict. `onSent` is called for each attempt. From feature level 7, an ack also throws if
-   * another worker has been given its event, although it counts.
+   * Send a verdict. `onSent` is called for each attempt. An ack also throws if another worker has
+   * been given its event, although it counts.
    */
   settle(receipts: string[], verdict: Verdict, onSent: () => void): Promise<undefined> {
     const common = { ...this.#common, onSent };
-    if (verdict === "ack") {
-      const worker = this.#api.hasLevel7 ? this.#worker : undefined;
-      return this.#insist("ack", { onSent, body: { receipts, worker } });
-    }
     const own = { receipts, worker: this.#worker };
+    if (verdict === "ack") return this.#insist("ack", { onSent, body: own });
     const retry = { admission: this.#nacks };
     if ("report" in verdict) {
       const body = withField({ ...own, ...verdict.report }, "result", verdict.json ?? "null");

@@ -34,8 +34,6 @@ export interface Lease {
 }
 
 export const ALONE = 2;
-/** Older nodes do not track suspects. With them, an event counts as one from this attempt on. */
-const SUSPECT_ATTEMPT = 3;
 const TICK_MS_MAX = 250;
 /** A delivery that is older than this when it is read is claimed before it starts. */
 const STALE_MS = 1000;
@@ -44,7 +42,6 @@ const SUSPEND_MS = 250;
 const RAN_OUT = "it ran out; no node renewed it in time, or the event loop was blocked";
 
 export class Leases {
-  readonly #group: Group;
   readonly #onLost: (lease: Lease, error: ChronosError) => void;
   readonly #renewals: Renewals;
   readonly #held = new Map<string, Lease>();
@@ -63,7 +60,6 @@ export class Leases {
       onLost: (lease, why) => this.#lose(lease, why),
       onStop,
     });
-    this.#group = group;
     this.#onLost = onLost;
   }
 
@@ -95,7 +91,6 @@ export class Leases {
     }
     if (known) this.#lose(known, "a restore has given its offset to another event");
     const event: Delivery = decodeContent(withId(delivery));
-    if (!this.#group.isCooperative && event.attempt >= SUSPECT_ATTEMPT) suspicion = 1;
     if (mayBeStale(sentTs, receivedAt - asked.at, event.lease_ms)) suspicion ||= 1;
     const lease = {
       event,

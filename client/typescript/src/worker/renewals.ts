@@ -24,8 +24,7 @@ const SPARED_MS_MAX = 2000;
 export const ENDED =
   "a timeout, a restore or a reset of the group ended it, or a new leader heard too late";
 
-/** Older nodes do not say which partition has failed. With them, each has a lane, by its number. */
-type Lane = "healthy" | "troubled" | number;
+type Lane = "healthy" | "troubled";
 type Outcome = "renewed" | "answered" | "unanswered";
 
 interface Renewal {
@@ -89,7 +88,7 @@ export class Renewals {
     const now = performance.now();
     const lanes = new Map<Lane, Lease[]>();
     for (const lease of leases) {
-      const lane = this.#laneOf(lease, now);
+      const lane = this.#troubled.has(lease.event.partition) ? "troubled" : "healthy";
       if (!lanes.has(lane)) lanes.set(lane, []);
       lanes.get(lane)?.push(lease);
     }
@@ -102,13 +101,6 @@ export class Renewals {
       if (!some.some((lease) => lease.renewedAt + intervalMs(lease, allowedMs) <= now)) continue;
       if (!awaited || (now >= awaited.slowAt && tries.take())) void this.#send(lane, traffic, some);
     }
-  }
-
-  #laneOf({ event, endsAt }: Lease, now: number): Lane {
-    const isTroubled = this.#troubled.has(event.partition);
-    if (this.#group.namesUnreachable) return isTroubled ? "troubled" : "healthy";
-    // An older node may wait for one silent leader for longer than the lease lasts.
-    return isTroubled || endsAt - now < event.lease_ms / 2 ? event.partition : "healthy";
   }
 
   async #send(lane: Lane, traffic: Traffic, leases: Lease[]): Promise<void> {
