@@ -146,6 +146,11 @@ def test_the_client_distribution_declares_what_the_client_imports() -> None:
     assert client["version"] == full["version"]
 
 
+@pytest.mark.parametrize("folder", ["client", "client/typescript"])
+def test_each_distribution_has_the_licence(folder: str) -> None:
+    assert read(f"{folder}/LICENSE") == read("LICENSE")
+
+
 def test_the_testing_and_optional_extras_are_part_of_the_development_group() -> None:
     assert set(TESTING + OPTIONAL) <= set(DEVELOPMENT)
 
