@@ -16,12 +16,15 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 NO_SETTINGS = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 #: HEADERS for stream 1: a method that is not valid UTF-8, the path /, http, and authority "x".
 STRANGE_METHOD = bytes((0, 0, 9, 1, 5, 0, 0, 0, 1)) + b"\x02\x02\xff\xfe\x84\x86\x41\x01x"
+#: The same with only the method CONNECT and the authority.
+TUNNEL = bytes((0, 0, 12, 1, 5, 0, 0, 0, 1)) + b"\x02\x07CONNECT\x41\x01x"
 
 
 @pytest.mark.parametrize(
     "request_bytes",
     [
         pytest.param(PREFACE + NO_SETTINGS + STRANGE_METHOD, id="binary method"),
+        pytest.param(PREFACE + NO_SETTINGS + TUNNEL, id="tunnel"),
         pytest.param(b"\0" * 100, id="no HTTP at all"),
     ],
 )

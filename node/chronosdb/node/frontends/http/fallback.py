@@ -6,7 +6,7 @@ and methods in lowercase. Hypercorn also answers malformed heads. It takes far m
 
 import re
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from string import punctuation
@@ -20,11 +20,13 @@ import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData
-from hypercorn.protocol.events import Body, Response
+from hypercorn.logging import Logger
+from hypercorn.protocol.events import Body, Response, StreamClosed
 from hypercorn.protocol.h2 import H2Protocol
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.trio.worker_context import WorkerContext
+from hypercorn.utils import ClientDisconnectedError
 
 from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import (
@@ -62,6 +64,7 @@ async def serve(connection: Connection) -> None:
     config.keep_alive_max_requests = sys.maxsize
     config.accesslog = None
     config.errorlog = None
+    config.logger_class = _RaisingLog
     app = ASGIWrapper(cast("Any", partial(serve_asgi, connection)))
     stream = cast("Any", _HypercornStream(connection))
     server = _Server(app, config, _Context(port), {}, stream)
@@ -111,7 +114,7 @@ class _Exchange(Exchange):
         self._connection = connection
         self._is_http2 = scope["http_version"] == "2"
         self.scope = trio.CancelScope()
-        self._send = send
+        self._to_hypercorn = send
         self._to_body, self._body = trio.open_memory_channel[_Message](0)
         #: The message that begins the response, until it is sent.
         self._start: _Message | None = None
@@ -123,6 +126,10 @@ class _Exchange(Exchange):
                 with suppress(trio.BrokenResourceError):
                     await self._to_body.send(message)
         self.abandon()
+
+    async def _send(self, message: _Message) -> None:
+        with suppress(ClientDisconnectedError):  # `pass_input` notices it too.
+            await self._to_hypercorn(message)
 
     async def finish(self) -> None:
         """End the response, if it is complete. Otherwise Hypercorn closes the connection."""
@@ -192,6 +199,14 @@ class _HypercornStream:
         await self._stream.aclose()
 
 
+class _RaisingLog(Logger):
+    """Passes on the errors that Hypercorn would only log."""
+
+    @override
+    async def exception(self, message: str, *args: Any, **kwargs: Any) -> None:
+        raise cast("BaseException", sys.exception())
+
+
 class _Refused(Event):
     """The connection's last response is sent, and its client may still be sending."""
 
@@ -213,10 +228,10 @@ class _Server(TCPServer):
     _input_ended = False
 
     async def _read_data(self) -> None:
-        """Read until the client closes. Hypercorn would then keep the socket until it idles out."""
+        """Read until the client closes. Hypercorn would then let the open requests run on."""
         await super()._read_data()
         self._input_ended = True
-        await self.idle_task.stop()
+        await self.protocol.handle(Closed())
 
     async def _idle_timeout(self) -> None:
         if self._input_ended:
@@ -246,14 +261,16 @@ class _Server(TCPServer):
             return
         if not isinstance(event, RawData):
             await super().protocol_send(event)
+            if isinstance(event, Closed):
+                await self.protocol.handle(event)
             return
-        async with self.send_lock:
-            try:
+        try:
+            async with self.send_lock:
                 with trio.fail_after(PIECE_S):
                     await self.stream.send_all(event.data)
-            except trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError:
-                await trio.aclose_forcefully(self.stream)
-                await self.protocol.handle(Closed())
+        except trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError:
+            await trio.aclose_forcefully(self.stream)
+            await self.protocol.handle(Closed())  # HTTP/2 sends again in there.
 
 
 class _Parser(h11.Connection):
@@ -278,7 +295,23 @@ class _Http1(H11Protocol):
     async def stream_send(self, event: Any) -> None:
         if isinstance(event, Response) and _port(self.context).draining.is_set():
             self.config.keep_alive_max_requests = 0  # Adds `Connection: close`.
-        await super().stream_send(event)
+        if isinstance(event, StreamClosed):
+            await self._end_request()
+        else:
+            await super().stream_send(event)
+
+    async def _end_request(self) -> None:
+        """Read the next request, or close. Hypercorn would leave an unfinished exchange open."""
+        await self._close_stream()
+        if self.connection.our_state is self.connection.their_state is h11.DONE:
+            await super()._maybe_recycle()
+        else:
+            await self.can_read.set()
+            await self.send(Closed())
+
+    @override
+    async def _maybe_recycle(self) -> None:
+        """Leave this to `_end_request`. Hypercorn also tries it while the handler still runs."""
 
     @override
     async def _check_protocol(self, event: Any) -> None:
@@ -314,6 +347,13 @@ class _Http1(H11Protocol):
         await super()._send_h11_event(event)
 
 
+def _is_servable(headers: dict[bytes, bytes]) -> bool:
+    """Tell whether an HTTP/2 request has a method in ASCII, and asks for no tunnel."""
+    method = headers[b":method"].upper()
+    is_websocket = headers.get(b":protocol") == b"websocket" and b":path" in headers
+    return method.isascii() and (method != b"CONNECT" or is_websocket)
+
+
 class _Http2(H2Protocol):
     """HTTP/2 that keeps no output of its own, and on which one request cannot end the others."""
 
@@ -331,11 +371,15 @@ class _Http2(H2Protocol):
 
     @override
     async def _create_stream(self, request: Any) -> None:
+        if self.closed or not _is_servable(dict(request.headers)):
+            # Hypercorn would reset a tunnel's stream, and never let the connection idle out.
+            await self.send(Closed())
+            return
         if self.streams and _port(self.context).closed.is_set():
             # Otherwise a busy connection would never be idle, and so never end.
             self.connection.reset_stream(request.stream_id, _REFUSED_STREAM)
             return
-        # Hypercorn fails on a path that is not ASCII.
+        # The application expects a path in ASCII.
         request.headers[:] = [
             (name, quote(value, punctuation).encode() if name == b":path" else value)
             for name, value in request.headers
@@ -343,17 +387,9 @@ class _Http2(H2Protocol):
         await super()._create_stream(request)
 
     @override
-    async def _handle_events(self, events: Any) -> None:
-        await super()._handle_events(cast("Any", self._without_late_data(events)))
-
-    def _without_late_data(self, events: Iterable[Any]) -> Iterator[Any]:
-        """Drop the bodies of requests that are answered, on which Hypercorn would fail."""
-        for event in events:
-            size = getattr(event, "flow_controlled_length", None)
-            if size is None or event.stream_id in self.streams:
-                yield event
-            else:
-                self.connection.acknowledge_received_data(size, event.stream_id)
+    async def _close(self) -> None:
+        if not self.closed:  # Each call sends a frame, and each failed send calls this.
+            await super()._close()
 
     @override
     async def _close_stream(self, stream_id: int) -> None:
