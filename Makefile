@@ -13,12 +13,13 @@ SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 PEER_SERVERS := redis-server postgresql
 # `make test FREEZE=7` looks for races: see tests/README.md.
 PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal $(if $(FREEZE),--freeze=$(FREEZE))
+NEWEST_PYTEST := $(subst $(BIN),$(NEWEST)/bin,$(PYTEST))
 OF_SHARE := -p tests.compat.selection --share $(or $(SHARE),0 1)
 
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast test-long soak coverage check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal overload torture mixed cluster-load outages restarts upgrade-test released compat lowest newest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast test-long soak coverage check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal overload torture mixed cluster-load outages restarts upgrade-test released compat lowest newest storage mutants lock typescript-types clean
 
 # A line that begins with "##@" is the heading of the targets below it.
 help:
@@ -142,10 +143,10 @@ restarts: $(READY) ## restart each node in turn under all traffic, and check tha
 
 ##@ Compatibility
 
-released: $(READY) ## open the data of every release, and check the interfaces of the last one (about 5 minutes)
-	$(BIN)/python -m tests.released
+released: $(READY) ## open the data of every release, or a SHARE, and check the interfaces of the last one (about 8 minutes)
+	$(BIN)/python -m tests.released --share $(or $(SHARE),0 1)
 
-compat: $(READY) ## run the last release's own tests against this version (about 25 minutes)
+compat: $(READY) ## run the last release's own tests against this version (about 30 minutes)
 	$(BIN)/python -m tests.compat
 
 upgrade-test: $(READY) ## roll three nodes from the last release to this version and back, under load
@@ -156,8 +157,13 @@ lowest: $(READY) ## run each extra's tests on the lowest versions that it allows
 	$(BIN)/python -m tests.compat.lowest
 
 newest: $(NEWEST)/.ready ## test clients, workers and integrations on Python 3.15 with unlocked libraries, or a SHARE
-	$(subst $(BIN),$(NEWEST)/bin,$(PYTEST)) -m "not soak" $(OF_SHARE) $(addprefix tests/,client conformance contrib testing) \
+	$(NEWEST_PYTEST) -m "not soak" $(OF_SHARE) $(addprefix tests/,client conformance contrib testing) \
 		$(wildcard tests/process/test_sync_*.py tests/process/test_worker_*.py)
+
+storage: $(NEWEST)/.ready ## test the log and the views on Python 3.15 with plyvel itself, as the container image has them
+	$(NEWEST_PYTEST) -m "not long and not soak" tests/wal tests/node/partition
+	$(NEWEST_PYTEST) -m "not soak" tests/wal/test_kv.py tests/wal/test_segment_copy.py tests/process/test_view_corruption.py \
+		tests/node/partition/test_removal.py tests/node/partition/test_checkpoint_chain.py
 
 ##@ Benchmarks
 

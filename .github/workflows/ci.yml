@@ -21,7 +21,7 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: ${{ inputs.all && 240 || 60 }}
     container:
       # .ci/run installs Debian's packages as root. This image has git and the Python of .python-version.
       image: python:3.14-bookworm

@@ -1,6 +1,6 @@
 """Does the installed version open each release's data, and keep what the last one's manual shows?
 
-python -m tests.released [surface|data|program|typescript]
+python -m tests.released [surface|data|program|typescript] [--share K N]
 """
 
 import os
@@ -15,6 +15,8 @@ from importlib import import_module
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
+
+import click
 
 from tests.released import breaks, typescript
 from tests.released.compare import confirmed
@@ -71,27 +73,39 @@ def run(part: str, release: Path, *layout: str) -> tuple[int, float, set[str]]:
     return len(found), time.monotonic() - began, breaks.met
 
 
-def main(parts: list[str]) -> int:
-    newest = [one.parent for one in HERE.glob("*/surface.json")]
-    if len(newest) != 1 or not set(parts) <= set(PARTS):
-        print(f"FAILED: needs one release's interfaces, and no argument but {', '.join(PARTS)}")
-        return 1
+@click.command(context_settings={"help_option_names": ["-h", "--help"]})
+@click.argument("wanted", nargs=-1, type=click.Choice(PARTS))
+@click.option(
+    "--share",
+    type=(int, click.IntRange(1)),
+    default=(0, 1),
+    metavar="K N",
+    help="Of the releases before the last, open one layout in N. Any N consecutive values of K cover all.",
+)
+def main(wanted: tuple[str, ...], share: tuple[int, int]) -> None:
+    """Run the WANTED parts of the check (default: all)."""
     clear_environment()
     if os.environ.get("CI") and (missing := [*absent(), *filter(None, [typescript.lacking()])]):
-        print(f"FAILED: CI must check everything, and lacks {', '.join(missing)}")
-        return 1
+        sys.exit(f"FAILED: CI must check everything, and lacks {', '.join(missing)}")
     for extra in absent():
         print(f"skipped: all that needs the extra `{extra}`, which is not installed", flush=True)
-    parts = parts or list(PARTS)
+    parts = list(wanted or PARTS)
     if "typescript" in parts and (lacking := typescript.lacking()):
         print(f"skipped: the TypeScript client; it needs {lacking}", flush=True)
         parts.remove("typescript")
-    return check(newest[0], parts)
+    [newest] = (one.parent for one in HERE.glob("*/surface.json"))
+    sys.exit(check(newest, parts, layouts_in(newest, *share)))
 
 
-def check(newest: Path, parts: list[str]) -> int:
-    # The longest first.
-    layouts = sorted(HERE.glob("*/data/*.json"), key=lambda one: -one.stat().st_size)
+def layouts_in(newest: Path, share: int, shares: int) -> list[Path]:
+    """The recorded layouts of one share, the longest first. All shares take about as long."""
+    files = sorted(HERE.glob("*/data/*.json"), key=lambda one: (-one.stat().st_size, one))
+    older = sorted((one for one in files if newest not in one.parents), key=lambda one: one.stem)
+    left_out = set(older) - set(older[share % shares :: shares])
+    return [one for one in files if one not in left_out]
+
+
+def check(newest: Path, parts: list[str], layouts: list[Path]) -> int:
     jobs: list[Any] = [("surface", newest), ("typescript", newest)]
     jobs += [("data", file.parents[1], file.stem) for file in layouts]
     jobs += [("program", newest)]
@@ -119,4 +133,4 @@ def check(newest: Path, parts: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    main()

@@ -1,8 +1,9 @@
-"""What the check of releases lets pass: listed breaks, and names that the manual lacks."""
+"""What the check of releases leaves out: listed breaks, names that the manual lacks, other shares."""
 
 import pytest
 
 from tests.released import breaks, manual
+from tests.released.__main__ import layouts_in
 from tests.released.breaks import Break
 from tests.released.compare import HAS
 from tests.support.releases import PREVIOUS
@@ -59,3 +60,9 @@ def test_only_the_names_of_the_manual_are_recorded():
         "python": {"client.Job": {HAS: ["state", "__await__"]}},
         "commands": {"chronos get": {"--wait": {}, "argument 1": {}}},
     }
+
+
+def test_each_share_opens_the_last_release_and_consecutive_ones_open_all():
+    shares = [set(layouts_in(RELEASE, share, 3)) for share in (7, 8, 9)]
+    assert set.union(*shares) == set(RELEASE.parent.glob("*/data/*.json"))
+    assert set.intersection(*shares) == set(RELEASE.glob("data/*.json"))
