@@ -5,12 +5,13 @@ from contextlib import asynccontextmanager
 
 import anyio
 from anyio.abc import ByteStream, TaskGroup
+from msgspec.structs import replace
 
 from chronosdb.client import Client, Seams, connect
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import NotLeader, Overloaded
-from tests.client.fake_node import FakeNode, Member, Partition, Peer, welcome
+from tests.client.fake_node import FakeNode, Member, Partition, Peer
 from tests.client.virtual_time import both_backends_with
 
 NAMES = ("n1", "n2", "n3")
@@ -47,6 +48,9 @@ class ClusterNode(FakeNode):
             return
         super().handle(peer, message)
 
+    def welcome(self) -> m.Welcome:
+        return replace(super().welcome(), node_id=self.name, address=address(self.name))
+
     def leads(self, topic: str, number: int) -> bool:
         return self._cluster.leaders[topic, number] == self.name
 
@@ -57,10 +61,8 @@ class ClusterNode(FakeNode):
             topic = named or self._member(peer, message.subscription).topic  # type: ignore[attr-defined]
             self._refuse(topic, number)
         match message:
-            case m.Hello():
-                peer.hello = message
-                here = address(self.name)
-                peer.send(welcome(node_id=self.name, server_ms=self.now_ms, address=here))
+            case m.DescribeCluster():
+                peer.send(m.ClusterReply(message.request, self._cluster.state(self.name), []))
             case m.DescribeTopic():
                 self._topic(message.name)
                 peer.send(self._described(message.request, message.name))
@@ -127,6 +129,12 @@ class FakeCluster:
     async def dial(self, host: str, port: int) -> ByteStream:
         """Open an in-memory stream. Pass this to `connect` as `stream_factory`."""
         return await self.nodes[host].dial(host, port)
+
+    def state(self, answered_by: str) -> m.ClusterState:
+        """Describe the cluster, of which only the nodes' addresses are meaningful."""
+        rest = "", "", "up", True, True, None, None, "", 0, 0
+        nodes = [m.NodeState(name, address(name), *rest) for name in self.nodes]
+        return m.ClusterState("cluster", answered_by, "", nodes, 0, 0, 0, 0)
 
     def place(self, topic: str, partitions: int) -> None:
         """Assign leaders to new partitions."""

@@ -45,7 +45,7 @@ CUT = 100
 def welcome(**changed: Any) -> m.Welcome:
     """Return the Welcome of a standalone node of this release, with some fields overridden."""
     usual = m.Welcome(PROTOCOL_VERSION, "cluster", "node", WALL_MS, 2**24, "", int(LATEST_LEVEL))
-    return replace(usual, **{"relayed_by": "", **changed})
+    return replace(usual, **changed)
 
 
 @dataclass
@@ -154,6 +154,8 @@ class FakeNode:
 
     def __init__(self, tasks: TaskGroup) -> None:
         self.now_ms = WALL_MS
+        #: The highest feature level that it supports.
+        self.level = int(LATEST_LEVEL)
         #: Every message of every client, in order of arrival.
         self.received: list[m.Message] = []
         #: Every address dialled.
@@ -224,11 +226,14 @@ class FakeNode:
             peer.send(failed(message, error))
         self._deliver()
 
+    def welcome(self) -> m.Welcome:
+        return welcome(server_ms=self.now_ms, feature_level=self.level)
+
     def _answer(self, peer: Peer, message: m.Message) -> None:
         match message:
             case m.Hello():
                 peer.hello = message
-                peer.send(welcome(server_ms=self.now_ms))
+                peer.send(self.welcome())
             case m.Ping():
                 peer.send(m.Pong(message.request, self.now_ms))
             case m.CreateTopic():

@@ -8,14 +8,11 @@ import pytest
 
 from chronosdb.client import ChronosError, Conflict, Event, InvalidArgument, Overloaded
 from chronosdb.node.api.access import Policy
-from chronosdb.wire import messages as m
-from tests.support.feature_levels import NAMES, mixed
 from tests.support.in_cluster import cluster
 
 pytestmark = pytest.mark.long
 
 CAUSES = ("invalid", "taken", "full", "overload")
-LEVELS = (m.PublishInOrder.level - 1, m.PublishInOrder.level)
 EVENTS = 120
 
 
@@ -70,14 +67,13 @@ async def judge(db, random, causes, monkeypatch):
     assert offsets == {partition: sorted(set(found)) for partition, found in offsets.items()}
 
 
-@pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize(
     "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(8, 24))]
 )
-async def test_a_publisher_keeps_its_order(clock, monkeypatch, seed, level):
+async def test_a_publisher_keeps_its_order(clock, monkeypatch, seed):
     random = Random(seed)
     causes = CAUSES[seed : seed + 1] or random.sample(CAUSES, random.randint(2, 4))
-    async with mixed(clock, NAMES, level=level, seed=seed) as nodes, nodes.library() as db:
+    async with cluster(clock, seed=seed) as nodes, nodes.library() as db:
         await judge(db, random, causes, monkeypatch)
 
 
@@ -91,9 +87,8 @@ async def test_a_large_publish_many_keeps_its_order(clock, monkeypatch):
     assert [result.offset for result in results] == list(range(1, 21))
 
 
-@pytest.mark.parametrize("level", LEVELS)
-async def test_a_batch_is_tried_behind_one_that_never_finds_room(clock, level):
-    async with mixed(clock, NAMES, level=level) as nodes, nodes.library() as db:
+async def test_a_batch_is_tried_behind_one_that_never_finds_room(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 1, max_pending=1)
         await db.publish("t", b"", after="1d")
         async with db.publisher("t", max_batch=1) as publisher:

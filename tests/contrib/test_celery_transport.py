@@ -191,7 +191,7 @@ def test_a_cancelled_consumer_keeps_its_messages_until_its_channel_closes(connec
 def test_kombus_retry_after_a_lost_response_sends_once(
     connection, monkeypatch, eta, retries, has_guards
 ):
-    if not has_guards:  # As with an older node.
+    if not has_guards:  # As when another task is in the way.
         monkeypatch.setattr(queues, "store_at_once", lambda *_, **__: False)
     publish = broker.Broker.publish
     losses = [Timeout("lost")] * 2

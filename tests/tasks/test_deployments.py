@@ -6,11 +6,9 @@ import threading
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from chronosdb.client import AuthError, Client, Conflict, InvalidArgument, NotFound
+from chronosdb.client import AuthError, Conflict, InvalidArgument, NotFound
 from chronosdb.tasks import JobFailed, Tasks
-from tests.support.feature_levels import NAMES, mixed
 from tests.support.in_process import broker
 from tests.support.secured import secured_broker, token_of
 from tests.tidy.commands import problem
@@ -143,29 +141,6 @@ async def test_a_result_of_an_earlier_type_keeps_its_status(db):
         assert (await pay.job("a").status()).state == "succeeded"
         with pytest.raises(ValueError, match="does not fit its type"):
             await pay.job("a").result()
-
-
-@pytest.mark.long
-async def test_tasks_say_that_the_nodes_are_too_old(autojump_clock):
-    async with mixed(autojump_clock, NAMES, level=8) as nodes, nodes.library() as db:
-        with pytest.raises(Conflict, match="tasks need feature level 9") as refusal:
-            await start(db)
-    assert problem(shlex.split(refusal.value.message.split("`")[1])) is None
-
-
-async def test_a_job_on_a_node_without_statuses_is_not_shown_as_ended(db, monkeypatch):
-    async def story(*args, real=Client.story, **options):
-        told = await real(*args, **options)
-        told.groups[:] = [replace(one, status=None) for one in told.groups]
-        return told
-
-    jobs, pay = version()
-    async with jobs.running(db, worker=False):
-        job = await pay.send(1)
-        await trio.sleep(1)
-        monkeypatch.setattr(Client, "story", story)
-        with pytest.raises(Conflict, match="too old"):
-            await job.status()
 
 
 async def test_an_old_worker_leaves_a_new_argument_to_a_new_one(db):

@@ -11,7 +11,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.common.arguments import check_name
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, Conflict, InvalidArgument, ProtocolError
+from chronosdb.wire.errors import AuthError, InvalidArgument, ProtocolError
 from chronosdb.wire.event import Key, MessageId, check_key, check_message_id
 from chronosdb.wire.messages.events import MAX_BATCH_IDS
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome, partition_for
@@ -41,8 +41,7 @@ def check_names(topic: str, events: Iterable[tuple[MessageId, Key | None]]) -> l
 class BatchLookup:
     """One operation on the events of many ids, in a topic that has `partitions` partitions.
 
-    Each of its rounds sends a partition one request for many ids. A node that is too old for those
-    gets a request for each id instead.
+    Each of its rounds sends a partition one request for many ids.
     """
 
     def __init__(
@@ -105,8 +104,10 @@ class BatchLookup:
 
     async def _read(self, places: Sequence[_Place]) -> dict[_Place, StoredEvent]:
         """Fetch the events that exist at some places, and add them to the searches."""
-        replies = await self._read_batches(places)
-        if replies is None:
+        batches = list(_batches(places))
+        if len(batches) < len(places):
+            replies = await self._read_batches(batches)
+        else:
             requests = [
                 m.Get(0, self._topic, partition, self._names[i][0], self._partitions)
                 for i, partition in places
@@ -117,58 +118,38 @@ class BatchLookup:
             self._searches[i].add(partition, event.key, is_old=replies[i, partition].is_old)
         return events
 
-    async def _read_batches(self, places: Sequence[_Place]) -> dict[_Place, m.GetReply] | None:
-        """Return None if there is nothing to batch, or a node is too old."""
-        batches = list(_batches(places))
-        if len(batches) == len(places) or not self._cluster.supports(m.GetMany):
-            return None
+    async def _read_batches(self, batches: list[tuple[int, list[int]]]) -> dict[_Place, m.GetReply]:
         replies: dict[_Place, m.GetReply] = {}
-        with suppress(Conflict):
-            while batches:
-                requests = [
-                    m.GetMany(
-                        0, self._topic, at, [self._names[i][0] for i in some], self._partitions
-                    )
-                    for at, some in batches
-                ]
-                answers = list(zip(batches, await self._cluster.call_each(requests), strict=True))
-                batches = []
-                for (partition, indices), reply in answers:
-                    if any(row >= len(indices) for row, _ in reply.events):
-                        raise ProtocolError("invalid response: an event that was not asked for")
-                    replies |= {(indices[row], partition): one for row, one in reply.events}
-                    if rest := indices[reply.answered :]:
-                        batches.append((partition, rest))
-            return replies
-        return None
-
-    async def _cancel(self, places: Sequence[_Place], *, queued: bool) -> dict[_Place, Outcome]:
-        topic = self._topic
-        names = self._names
-        count = self._partitions
-        if self._cluster.supports(m.CancelMany):
-            batches = list(_batches(places))
+        while batches:
             requests = [
-                m.CancelMany(0, topic, at, [names[i] for i in some], queued, count)
+                m.GetMany(0, self._topic, at, [self._names[i][0] for i in some], self._partitions)
                 for at, some in batches
             ]
-            with suppress(Conflict):
-                replies = await self._cluster.call_each(requests)
-                if [len(one.outcomes) for one in replies] != [len(some) for _, some in batches]:
-                    raise ProtocolError("invalid response: not one outcome for each event")
-                return {
-                    (i, at): checked_outcome(outcome)
-                    for (at, some), reply in zip(batches, replies, strict=True)
-                    for i, outcome in zip(some, reply.outcomes, strict=True)
-                }
-        singles = [
-            m.Withdraw(0, topic, at, names[i][0], count, names[i][1])
-            if queued
-            else m.Change(0, topic, at, names[i][0], None, count, names[i][1])
-            for i, at in places
+            answers = list(zip(batches, await self._cluster.call_each(requests), strict=True))
+            batches = []
+            for (partition, indices), reply in answers:
+                if any(row >= len(indices) for row, _ in reply.events):
+                    raise ProtocolError("invalid response: an event that was not asked for")
+                replies |= {(indices[row], partition): one for row, one in reply.events}
+                if rest := indices[reply.answered :]:
+                    batches.append((partition, rest))
+        return replies
+
+    async def _cancel(self, places: Sequence[_Place], *, queued: bool) -> dict[_Place, Outcome]:
+        batches = list(_batches(places))
+        names = self._names
+        requests = [
+            m.CancelMany(0, self._topic, at, [names[i] for i in some], queued, self._partitions)
+            for at, some in batches
         ]
-        outcomes = (checked_outcome(one.outcome) for one in await self._cluster.call_each(singles))
-        return dict(zip(places, outcomes, strict=True))
+        replies = await self._cluster.call_each(requests)
+        if [len(one.outcomes) for one in replies] != [len(some) for _, some in batches]:
+            raise ProtocolError("invalid response: not one outcome for each event")
+        return {
+            (i, at): checked_outcome(outcome)
+            for (at, some), reply in zip(batches, replies, strict=True)
+            for i, outcome in zip(some, reply.outcomes, strict=True)
+        }
 
 
 def _batches(places: Iterable[_Place]) -> Iterator[tuple[int, list[int]]]:

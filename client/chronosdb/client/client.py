@@ -95,7 +95,7 @@ from chronosdb.common.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, Pendin
 from chronosdb.common.durability import insync_warning
 from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.common.retention import RetentionWarning, window_warning
-from chronosdb.common.reuse import check_reuse, transact_kind
+from chronosdb.common.reuse import check_reuse
 from chronosdb.common.time_warning import warn_if_implausible
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
@@ -241,7 +241,7 @@ class Client:
         Raises:
             NotFound: no such topic.
             InvalidArgument: a setting is unknown, out of bounds, or contradicts another.
-            Conflict: an upgrade of the cluster has not been finalized.
+            Conflict: a setting needs an upgrade of the cluster that has not been finalized.
         """
         check_name("topic", name)
         changes = {**check_settings(settings, retention), **check_safety(None, None, acks)}
@@ -271,8 +271,8 @@ class Client:
         Args:
             name: The topic.
             partitions: The new count: the present one times a power of two.
-            max_pause: How long deliveries may wait for jobs that cannot keep their leases, such as
-                those of clients before 0.5.0; a minute by default. Then the split is given up.
+            max_pause: How long deliveries may wait for jobs that cannot keep their leases;
+                a minute by default. Then the split is given up.
             dry_run: Only check the split, and return how many bytes it would copy.
             wait: Return when the split has ended, instead of when it has begun.
             on_progress: Called with the status while this waits.
@@ -586,7 +586,7 @@ class Client:
                 return None
             transaction_id = given or self._ids.token()
             encoded = EffectList.encode([effects])
-            request = transact_kind(encoded)(0, transaction_id, encoded)
+            request = m.Transact(0, transaction_id, encoded)
             return warn_of_dropped(await self._cluster.call(request))
 
         return TransactionBlock(self._seams, commit)
@@ -658,7 +658,6 @@ class Client:
         Raises:
             NotFound: the topic, the group or the event does not exist, or is deleted meanwhile.
             Timeout: the job has not ended within `timeout`. It is not affected.
-            Conflict: the node is too old for this request.
         """
         wait_s = check_wait(timeout)
         wait = Wait(
@@ -695,7 +694,6 @@ class Client:
         name has this value, and reads all events of the range.
 
         Raises:
-            Conflict: `task` is given, and a node is too old to select by it.
             TypeError: a datetime is naive.
             NotFound: no such topic.
         """
@@ -890,7 +888,6 @@ class Client:
 
         Pending events are cancelled, and no reader gets any of the events afterwards. Their payloads
         and headers leave the disks later; see `erasure_status`. With `dry_run`, only count them.
-        Below feature level 5, the numbers may be too low if a request has to be repeated.
 
         Raises:
             NotFound: no such topic.
@@ -1276,7 +1273,6 @@ class Client:
 
         Raises:
             NotFound: no such topic, group or connected member.
-            Conflict: the cluster is below feature level 5.
         """
         check_name("topic", topic)
         check_name("group", group)

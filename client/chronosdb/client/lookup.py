@@ -54,7 +54,7 @@ class Lookup:
         """Return the story of the id's event at an offset, or of its newest in a partition."""
         fields = self._topic, partition, self._message_id, self._partitions, offset, group
         request = m.GetStory(0, *fields)
-        return story_of(partition, request.check(await self._cluster.call(request)))
+        return story_of(partition, await self._cluster.call(request))
 
     async def change(
         self, due_ms: int | None, withdraw: type[m.Withdraw] | None = None

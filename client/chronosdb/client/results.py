@@ -90,10 +90,10 @@ class Story:
     groups: list[m.GroupOutcome]
 
     @property
-    def status(self) -> JobStatus | None:
+    def status(self) -> JobStatus:
         """The job's status in the group that needs attention most; see `GroupOutcome.status`.
 
-        An event that has not fired is "waiting" or "cancelled". None from a node before 0.12.0.
+        An event that has not fired is "waiting" or "cancelled".
         """
         if self.withdrawn or self.event.state == "cancelled":
             return "cancelled"
@@ -101,7 +101,8 @@ class Story:
             is_deleted = self.event.state == "fired" and self.position is None
             return "unknown" if is_deleted else "waiting"
         found = {outcome.status for outcome in self.groups}
-        return next((status for status in STATUSES if status in found), self.groups[0].status)
+        known = (status for status in STATUSES if status in found)
+        return next(known, self.groups[0].status or "unknown")
 
     def of(self, group: str) -> m.GroupOutcome | None:
         """Return the outcome in one group, or None if the story has none."""

@@ -102,19 +102,16 @@ class Topics:
 
     async def holding(self, name: str, key: bytes | None, partitions: range) -> Sequence[int]:
         """Return those of a topic's last `partitions` that may have a key, and always its home."""
-        if key and len(partitions) > FEW_PARTITIONS and self._cluster.supports(m.LocateKey):
+        if key and len(partitions) > FEW_PARTITIONS:
             home = partition_for(key, b"", partitions.stop)
             request = m.LocateKey(0, name, key, partitions.stop)
-            # That leader may be too old, or not know the topic yet.
-            with suppress(Conflict, NotFound):
+            with suppress(NotFound):  # That leader may not know the topic yet.
                 reply = await self._cluster.call(request, Partition(name, home))
                 return may_hold(key, partitions, reply.absent)
         return partitions
 
     async def recount(self, name: str, partitions: int) -> int:
         """Return a topic's count after work on its `partitions`, which a split may have multiplied."""
-        if not self._cluster.supports(m.SplitTopic):
-            return partitions
         reply = await self._cluster.call(m.DescribeTopic(0, name), Partition(name, 0))
         return max(partitions, reply.topic.partitions)
 

@@ -89,7 +89,7 @@ class CancelPeriod:
     since_ms: int = 0
     until_ms: int = 0
     #: The id with which to undo exactly that cancel, whereas the period may hold others too. None
-    #: below feature level 4.
+    #: until it is filled in.
     cancel_id: str | None = field(default=None, compare=False)
 
     def include(
@@ -101,8 +101,7 @@ class CancelPeriod:
         may have taken effect and lost its response.
         """
         if reply.now_ms is not None:
-            has_all = reply.has_id and (self.cancel_id is not None or not self.until_ms)
-            self.cancel_id = cancel_id if has_all else None
+            self.cancel_id = cancel_id
             since_ms = reply.now_ms - int(elapsed_s * 1000) - 1
             self.since_ms = min(since_ms, self.since_ms or since_ms)
             self.until_ms = max(reply.now_ms + 1, self.until_ms)
@@ -117,8 +116,7 @@ def check_cancel_id(cancel_id: object) -> str:
     """Return the id of a bulk cancel. Raises InvalidArgument for anything else."""
     if not isinstance(cancel_id, str) or not re.fullmatch("[0-9a-f]{32}", cancel_id):
         raise InvalidArgument(
-            f"a cancel id is the 32 hexadecimal digits that a bulk cancel returned, not {cancel_id!r:.50}."
-            " Below feature level 4 it returns none: restore by its period then"
+            f"a cancel id is the 32 hexadecimal digits that a bulk cancel returned, not {cancel_id!r:.50}"
         )
     return cancel_id
 

@@ -1,12 +1,12 @@
 """The options of a publish that uses an id again: `replace`, `max_wait`, `if_pending` and `until`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
 from chronosdb.common.arguments import span_ms
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import UNTIL_STARTED, Terms, Verb, has_call_times
+from chronosdb.wire.effects import UNTIL_STARTED, Terms, Verb
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import MAX_DELAY_MS
 
@@ -59,10 +59,7 @@ class Reuse(NamedTuple):
         return m.KeepPending if self.keeps else m.Replace
 
     def request_after(self, waited_ms: int) -> Callable[..., m.Replace]:
-        """Return the constructor of the request for a call that was made `waited_ms` ago.
-
-        The result may need a node of feature level 5.
-        """
+        """Return the constructor of the request for a call that was made `waited_ms` ago."""
         if waited_ms < LATE_CALL_MS or self.terms.until_started:
             return self.request
         return self._unstarted_request(min(waited_ms, MAX_DELAY_MS))
@@ -120,25 +117,3 @@ def _check_verb(replace: bool, max_wait: object, if_pending: object) -> Reuse | 
     if not (max_wait_ms := span_ms("max_wait", max_wait, MAX_DELAY_MS)):
         raise InvalidArgument("max_wait must be above 0; leave it out for no limit")
     return Reuse(Verb.REPLACE, max_wait_ms)
-
-
-def transact_kind(effects: Sequence[m.TopicEffects]) -> type[m.Transact]:
-    """Return the class of `Transact` whose feature level the verbs of `effects` need."""
-    verbs = b"".join(one.verbs for one in effects)
-    if has_call_times(verbs):
-        return TransactAtLevel5
-    return TransactAtLevel4 if Verb.KEEP in verbs or Verb.DEBOUNCE in verbs else m.Transact
-
-
-class TransactAtLevel4(m.Transact, frozen=True, array_like=True, tag=142):
-    """A `Transact` that requires feature level 4, for a clearer error than "unknown verb"."""
-
-    level = 4
-    feature = "max_wait or if_pending"
-
-
-class TransactAtLevel5(m.Transact, frozen=True, array_like=True, tag=142):
-    """A `Transact` that requires feature level 5."""
-
-    level = 5
-    feature = 'until="started"'

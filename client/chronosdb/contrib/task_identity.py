@@ -20,7 +20,7 @@ from chronosdb.client.sync import SyncClient
 
 #: The event header of a schedule that also replaces other tasks under its id.
 REPLACES_ANY: Final = "replaces_any"
-#: The event header by which a node can tell a schedule. Those of 0.5.0 and earlier lack it.
+#: The event header by which a node can tell a schedule. A stored schedule may lack it.
 SCHEDULE: Final = "schedule"
 
 _BAND: Final = re.compile(r"(.+)__p([0-9]{1,3})")

@@ -24,7 +24,6 @@ from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.common.cron_spellings import standard_cron
 from chronosdb.tasks.options import GROUP, Declaration
 from chronosdb.wire.letters import SUFFIX
-from chronosdb.wire.messages import ReportJobs
 from chronosdb.wire.zones import zone_name
 
 #: How long a new topic keeps the jobs that have ended, with their results.
@@ -50,11 +49,6 @@ async def declare(
     db: Client, app: str, tasks: Mapping[str, Declaration], served: Collection[str]
 ) -> None:
     """Create the missing topics, and apply the policies of the tasks whose topics are `served`."""
-    if (level := (await db.cluster.upgrade_status()).feature_level) < ReportJobs.level:
-        raise Conflict(
-            f"tasks need feature level {ReportJobs.level}, and the nodes have {level}: upgrade them,"
-            " and run `chronos cluster upgrade finalize`"
-        )
     topics = {one.name: one for one in await db.topics()}
 
     async def declare_task(task: Declaration) -> None:

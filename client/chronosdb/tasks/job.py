@@ -6,7 +6,7 @@ from functools import partial
 from math import inf
 from typing import Any, Final
 
-from chronosdb.client import AuthError, ChronosError, Conflict, NotFound, Story, Timeout
+from chronosdb.client import AuthError, ChronosError, NotFound, Story, Timeout
 from chronosdb.client.consuming.subscription import check_wait
 from chronosdb.tasks.links import Link, Links
 from chronosdb.tasks.options import GROUP
@@ -123,15 +123,13 @@ class Job[R_co]:
     def _status_in(self, story: Story) -> Status[R_co]:
         if (outcome := story.of(GROUP)) is None:
             return Status("cancelled" if story.status == "cancelled" else "waiting")
-        if outcome.status is None:
-            raise Conflict(f"the node is too old to know the status of job {self.id!r}: upgrade it")
         if outcome.status == "succeeded":
             try:
                 return Status("succeeded", result=self._signature.result(outcome.result_json))
             except ValueError as unfit:  # Another version of the task has stored it.
                 return Status("succeeded", error=str(unfit))
         error = outcome.failures[-1].reason if outcome.failures else None
-        return Status(outcome.status, outcome.progress, error=error)
+        return Status(outcome.status or "unknown", outcome.progress, error=error)
 
     async def _arrival(self, link: Link, wait_s: float) -> float:
         """Wait until the job has reached its topic, and return the time that is left."""

@@ -27,12 +27,12 @@ class Verb(IntEnum):
     REPLACE = 1
     CANCEL = 2
     RESCHEDULE = 3
-    #: Publish regardless of deduplication, unless the id is pending. Needs feature level 4.
+    #: Publish regardless of deduplication, unless the id is pending.
     KEEP = 4
-    #: REPLACE, with `max_wait` in the first bytes of the payload. Needs feature level 4.
+    #: REPLACE, with `max_wait` in the first bytes of the payload.
     DEBOUNCE = 5
     #: REPLACE and KEEP, with their `Terms` in the first bytes of the payload. They can also apply to
-    #: an event that has fired, unless a handler has started it. They need feature level 5.
+    #: an event that has fired, unless a handler has started it.
     REPLACE_UNSTARTED = 6
     KEEP_UNSTARTED = 7
 

@@ -16,7 +16,7 @@ class Meaning(NamedTuple):
 
     #: Whether a wait for the job's end returns.
     has_ended: bool
-    #: The coarser words that version 0.11.0 introduced: in a story, and in the HTTP API's lists.
+    #: The coarser words: in a story, and in the HTTP API's lists.
     ended_as: JobEnding | None
     outcome: str
     #: The statuses that can come next, apart from a reset, an erasure or the loss of old records.

@@ -1,22 +1,11 @@
-"""`get_many` and `cancel_many`, with and without the requests for many ids."""
+"""`get_many` and `cancel_many`."""
 
 import pytest
 
 from chronosdb.client import Event, InvalidArgument
 from chronosdb.client.batch_lookup import check_names
-from chronosdb.client.network.cluster import Cluster
-from chronosdb.wire import messages as m
 
 NAMES = [(name, key) for name in "abcdefgh" for key in (None, "ann")]
-
-
-@pytest.fixture(params=["batched", "old node", "old leader"])
-def requests(request, monkeypatch):
-    """An old leader is found out only when the request is about to be sent."""
-    for kind in (m.GetMany, m.CancelMany) if request.param != "batched" else ():
-        monkeypatch.setattr(kind, "level", 99)
-    if request.param == "old leader":
-        monkeypatch.setattr(Cluster, "supports", lambda *_: True)
 
 
 async def fill(db, topic, partitions):
@@ -39,14 +28,12 @@ async def states(db, topic):
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("requests")
 async def test_get_many_answers_as_get_does(db):
     await fill(db, "wide", 4)
     assert await db.get_many("wide", NAMES) == [await db.get("wide", n, key=k) for n, k in NAMES]
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("requests")
 @pytest.mark.parametrize("queued", [False, True])
 @pytest.mark.parametrize("partitions", [1, 4])
 @pytest.mark.parametrize("key", [None, "ann"])

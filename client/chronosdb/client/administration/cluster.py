@@ -124,11 +124,7 @@ class ClusterAdmin:
         return reply.left
 
     async def upgrade_status(self) -> UpgradeStatus:
-        """Return the feature level (data format version) in use and each node's highest level.
-
-        Raises:
-            Conflict: no reachable node is new enough to report it.
-        """
+        """Return the feature level (data format version) in use and each node's highest level."""
         status = (await self._cluster.call(m.DescribeUpgrade(0))).status
         if blocker := _unnoticed_upgrade(status):
             status.blockers.append(blocker)

@@ -243,8 +243,8 @@ def _found(topic: str, partition: int, stored: Letter, since_ms: int | None) -> 
     )
     # The id is the same for each attempt to redrive the letter, until the group is reset.
     origin = (topic, partition, stored.offset, stored.failed_ms, since_ms, batch.message_id(i))
-    # Older clients redrive without this header. Hash its name too, or the same id with different
-    # content would be a conflict.
+    # A stored redrive may lack this header. Hash its name too, or the same id with different content
+    # would be a conflict.
     whole = (*origin, ORIGINAL_ID)
     new_id = REDRIVE_PREFIX + hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest()
     # An event that a transaction failed to publish has no offset, and may not be due yet.
@@ -353,7 +353,6 @@ class DeadLetters:
         Raises:
             NotFound: no such topic or group.
             InvalidArgument: an argument is invalid.
-            Conflict: the cluster's upgrade to this version is not finalized.
         """
         rate_limit = _RateLimit(rate)
         request = partial(

@@ -7,8 +7,6 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from msgspec.structs import replace
-
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.common.arguments import (
     check_count,
@@ -39,8 +37,6 @@ log: Final = logging.getLogger("chronosdb.schedules")
 
 #: This limit only keeps values encodable. The node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62
-#: The lowest feature level of a node that accepts `AUTO`.
-_AUTO_LEVEL: Final = 1
 _CATCH_UPS: Final = ("all", "latest", "none")
 
 
@@ -81,13 +77,6 @@ class Schedule:
     next_ts: int | None
     expires_after: float | None = None
     overlap: str = "allow"
-
-
-class _PutAtLevel2(m.PutSchedule, frozen=True, array_like=True, tag=60):
-    """A `PutSchedule` that requires feature level 2, because an older node would ignore options."""
-
-    level = 2
-    feature = "expiry or overlap in a schedule"
 
 
 class Schedules:
@@ -191,22 +180,11 @@ class Schedules:
         runs = catch_up_of(catch_up), *schedule_runs(expires_after, overlap)
         spec = m.ScheduleSpec(topic, payload, checked_key, raw_meta, when, *runs)
         self._warn_of(when)
-        reply = await self._put(_check_schedule(name), spec, paused)
+        request = m.PutSchedule(0, _check_schedule(name), spec, bool(paused), paused is False)
+        reply = await self._cluster.call(request)
         if warn and reply.warning:
             log.warning("%s", reply.warning)
         return _schedule(reply.schedule)
-
-    async def _put(self, name: str, spec: m.ScheduleSpec, paused: bool | None) -> m.ScheduleReply:
-        """Send a schedule's definition in the form that the node's feature level accepts."""
-        if spec.level:
-            request = _PutAtLevel2(0, name, spec, bool(paused), paused is False)
-            return await self._cluster.call(request)
-        older = replace(spec, timetable=_without_auto(spec.timetable))
-        return await self._cluster.call_compatible(
-            _AUTO_LEVEL,
-            m.PutSchedule(0, name, spec, bool(paused), paused is False),
-            m.PutSchedule(0, name, older, bool(paused)),
-        )
 
     async def get(self, name: str) -> Schedule:
         """Return the schedule called `name`.
@@ -320,12 +298,7 @@ class Schedules:
             what = _check_schedule(name)
         after_ms = self._time("after", after)
         wanted = check_count("count", count, 1, MAX_PREVIEW)
-        older = what if isinstance(what, str) else _without_auto(what)
-        reply = await self._cluster.call_compatible(
-            _AUTO_LEVEL,
-            m.PreviewSchedule(0, what, after_ms, wanted),
-            m.PreviewSchedule(0, older, after_ms, wanted),
-        )
+        reply = await self._cluster.call(m.PreviewSchedule(0, what, after_ms, wanted))
         return reply.occurrences
 
     def _warn_of(self, when: m.Timetable) -> None:
@@ -361,15 +334,6 @@ def _timetable(
         start_ms=start,
         end_ms=end,
         jitter_ms=span_ms("jitter", jitter, _SPAN_MAX_MS),
-    )
-
-
-def _without_auto(timetable: m.Timetable) -> m.Timetable:
-    """Replace `AUTO` policies with the defaults of version 0.1.0, whose nodes reject them."""
-    gap = timetable.gap
-    fold = timetable.fold
-    return replace(
-        timetable, gap="skip" if gap == AUTO else gap, fold="first" if fold == AUTO else fold
     )
 
 

@@ -21,8 +21,6 @@ from chronosdb.wire.limits import MAX_DELAY_MS
 from chronosdb.wire.messages import Webhook
 
 _TOKEN_BYTES: Final = 16
-_CREDENTIALS: Final = "a webhook's own headers or secret"
-_KEY_LIMITS: Final = "a limit per key"
 
 
 class WebhookOptions(TypedDict, total=False):
@@ -50,36 +48,6 @@ class IssuedSecret:
 
     webhook: Webhook
     secret: str = field(repr=False)
-
-
-class _CreateAtLevel3(m.CreateWebhook, frozen=True, array_like=True, tag=423):
-    """A `CreateWebhook` that requires feature level 3, because an older node ignores credentials.
-
-    The classes below likewise raise the level of a request that uses a newer field.
-    """
-
-    level = 3
-    feature = _CREDENTIALS
-
-
-class _UpdateAtLevel3(m.UpdateWebhook, frozen=True, array_like=True, tag=424):
-    level = 3
-    feature = _CREDENTIALS
-
-
-class _RotateAtLevel3(m.RotateWebhook, frozen=True, array_like=True, tag=425):
-    level = 3
-    feature = _CREDENTIALS
-
-
-class _CreateAtLevel4(m.CreateWebhook, frozen=True, array_like=True, tag=423):
-    level = 4
-    feature = _KEY_LIMITS
-
-
-class _UpdateAtLevel4(m.UpdateWebhook, frozen=True, array_like=True, tag=424):
-    level = 4
-    feature = _KEY_LIMITS
 
 
 class Webhooks:
@@ -130,10 +98,9 @@ class Webhooks:
         place = check_start(start, "start", self._seams.now_ms())
         given = webhook_settings(url, **settings)
         credentials = webhook_credentials(headers, secret)
-        kind = m.CreateWebhook if credentials is None else _CreateAtLevel3
-        if given.limits_keys:
-            kind = _CreateAtLevel4
-        request = kind(0, *_names(topic, group), given, mode, place, self._token(), credentials)
+        request = m.CreateWebhook(
+            0, *_names(topic, group), given, mode, place, self._token(), credentials
+        )
         reply = await self._cluster.call(request)
         return IssuedSecret(reply.webhook, reply.secret)
 
@@ -162,10 +129,7 @@ class Webhooks:
         """
         given = webhook_settings(url, **settings)
         credentials = webhook_credentials(headers)
-        kind = m.UpdateWebhook if credentials is None else _UpdateAtLevel3
-        if given.limits_keys:
-            kind = _UpdateAtLevel4
-        request = kind(0, *_names(topic, group), given, credentials)
+        request = m.UpdateWebhook(0, *_names(topic, group), given, credentials)
         return (await self._cluster.call(request)).webhook
 
     async def rotate(
@@ -177,8 +141,7 @@ class Webhooks:
         """
         overlap_ms = span_ms("overlap", overlap, MAX_DELAY_MS)
         credentials = webhook_credentials(secret=secret)
-        kind = m.RotateWebhook if credentials is None else _RotateAtLevel3
-        request = kind(0, *_names(topic, group), overlap_ms, self._token(), credentials)
+        request = m.RotateWebhook(0, *_names(topic, group), overlap_ms, self._token(), credentials)
         reply = await self._cluster.call(request)
         return IssuedSecret(reply.webhook, reply.secret)
 

@@ -82,30 +82,25 @@ def _peer_port(node: NodeState) -> int:
 
 def show_problems(app: App, cluster: ClusterState) -> None:
     """Print the table of cluster problems. With --json, print nothing: the JSON includes them."""
-    shown = [*(cluster.problems or ()), *(cluster.notices or ())]
+    shown = [*cluster.problems, *cluster.notices]
     if shown and not app.json:
         app.output.write("\n")
         rows = [(one.severity, one.kind, one.node, one.message) for one in shown]
         app.output.table(("severity", "problem", "node", "details"), rows)
 
 
-def problems_json(cluster: ClusterState) -> list[dict[str, Any]] | None:
-    """Convert cluster problems to JSON objects; return None if the node is too old to list any."""
-    return None if cluster.problems is None else [struct_json(one) for one in cluster.problems]
+def problems_json(cluster: ClusterState) -> list[dict[str, Any]]:
+    """Convert the cluster's problems to JSON objects."""
+    return [struct_json(one) for one in cluster.problems]
 
 
 def notices_json(cluster: ClusterState) -> list[dict[str, Any]]:
     """Convert the cluster's notices to JSON objects."""
-    return [struct_json(one) for one in cluster.notices or ()]
+    return [struct_json(one) for one in cluster.notices]
 
 
 def require_healthy(cluster: ClusterState, ignore: Collection[str]) -> None:
-    """Raise Failure if the cluster has a problem that is not ignored, or its health is unknown."""
-    if cluster.problems is None:
-        raise Failure(
-            f"node {cluster.answered_by} runs a release that does not report problems; name an"
-            " upgraded node with --server"
-        )
+    """Raise Failure if the cluster has a problem that is not ignored."""
     kinds = dict.fromkeys(one.kind for one in cluster.problems if one.kind not in ignore)
     if kinds:
         raise Failure(f"the check failed: {', '.join(kinds)}", Exit.UNHEALTHY)
@@ -133,7 +128,7 @@ def _health(cluster: ClusterState) -> str:
         )
         if count
     ]
-    # Counted here, because a node of an older release reports stale health without a majority.
+    # Without a majority, the counts may be stale.
     reached = [node.reached or node.name in _slow(cluster) for node in cluster.nodes if node.votes]
     if not wrong and 2 * sum(reached) <= len(reached):
         return "unknown, there is no majority"
@@ -141,7 +136,7 @@ def _health(cluster: ClusterState) -> str:
 
 
 def _slow(cluster: ClusterState) -> set[str]:
-    return {one.node for one in cluster.notices or () if one.kind == NODE_SLOW}
+    return {one.node for one in cluster.notices if one.kind == NODE_SLOW}
 
 
 def _node(node: NodeState, leader: str, *, is_slow: bool) -> tuple[object, ...]:

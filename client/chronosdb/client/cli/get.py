@@ -7,7 +7,7 @@ from typing import Any
 import anyio
 import click
 
-from chronosdb.client import Client, Conflict, StoredEvent, Story
+from chronosdb.client import Client, StoredEvent, Story
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.outcomes import outcome_as_json, outcome_rows
@@ -43,12 +43,7 @@ def get(
         if wait is not None:
             with anyio.move_on_after(wait):
                 return await db.wait(topic, message_id, key=raw_key, group=group)
-        try:
-            return await db.story(topic, message_id, key=raw_key, group=group)
-        except Conflict as error:  # The node runs an earlier version.
-            app.output.note(f"outcomes are not shown: {error.message}")
-            event = await db.get(topic, message_id, key=raw_key)
-            return None if event is None else Story(event, None, None, False, [])
+        return await db.story(topic, message_id, key=raw_key, group=group)
 
     story = app.run(look_up)
     if story is None:

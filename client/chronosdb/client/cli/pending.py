@@ -220,7 +220,7 @@ def cancel(
             options = {"dry_run": dry_run, "period": period, "progress": show, **where, **reach}
             number = app.run(lambda db: db.cancel_where(topic, **options))
     finally:
-        undo = None if dry_run or number == 0 else _undo_command(topic, period, where)
+        undo = None if dry_run or number == 0 else _undo_command(topic, period)
         if undo and number is None:
             app.output.note(f"some events may have been cancelled; to undo that: {undo}")
     if app.json:
@@ -233,16 +233,12 @@ def cancel(
         app.output.note(f"to undo this{scope}, within the topic's dedup window: {undo}")
 
 
-def _undo_command(topic: str, period: CancelPeriod, where: dict[str, Any]) -> str | None:
-    """Return the command that restores what a bulk cancel took; None if the node is too old."""
-    if not period.until_ms:
+def _undo_command(topic: str, period: CancelPeriod) -> str | None:
+    """Return the command that restores what a bulk cancel took; None if no node has answered."""
+    if period.cancel_id is None:
         return None
-    options = {"since": period.since_ms, "until": period.until_ms, **where}
-    options["key"] = where["key"] and os.fsdecode(where["key"])
-    if period.cancel_id is not None:
-        options = {"cancel-id": period.cancel_id}
-    words = [f"--{name}={value}" for name, value in options.items() if value is not None]
-    words = [*words, "--", topic] if topic.startswith("-") else [topic, *words]
+    option = f"--cancel-id={period.cancel_id}"
+    words = [option, "--", topic] if topic.startswith("-") else [topic, option]
     return shlex.join(["chronos", "pending", "restore", *words])
 
 

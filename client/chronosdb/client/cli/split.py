@@ -23,8 +23,8 @@ from chronosdb.wire.units import format_bytes, parse_duration_ms
     "--max-pause",
     metavar="DURATION",
     callback=parsed_by(parse_duration_ms),
-    help="How long deliveries may wait for jobs that cannot keep their leases, such as those of"
-    " clients before 0.5.0. After that, the split is given up.  [default: 1m]",
+    help="How long deliveries may wait for jobs that cannot keep their leases."
+    " After that, the split is given up.  [default: 1m]",
 )
 @click.option("--dry-run", is_flag=True, help="Only check the split, and show what it would copy.")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the split has begun.")

@@ -29,12 +29,6 @@ from chronosdb.wire.messages.reports import MAX_TIMINGS, TIMING
 
 #: The maximum number of position ranges (16 bytes each) per request.
 MAX_RUNS: Final = 4096
-#: From this feature level on, a node distinguishes buffered events from started ones.
-_COOPERATIVE_LEVEL: Final = 1
-#: From this feature level on, a node accepts a nack that does not count as a failed attempt.
-_POSTPONING_LEVEL: Final = 2
-#: From this feature level on, a node obeys `Subscribe.first_bytes`.
-_PACING_LEVEL: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,12 +83,6 @@ class Attachment:
         self._refusals = refusals
         self.connection = connection
         self.account = account
-        #: Whether the node supports releases, claims and idle reports.
-        self.cooperative = connection.welcome.feature_level >= _COOPERATIVE_LEVEL
-        self.can_postpone = connection.welcome.feature_level >= _POSTPONING_LEVEL
-        self.can_report = connection.welcome.feature_level >= m.Report.level
-        #: Whether leases can move from and to this node.
-        self.can_resume = connection.welcome.feature_level >= m.HeldLeases.level
         #: `epochs`: this node's leader epoch in each partition. `deposed`: the partitions for which
         #: another node has since announced a later epoch.
         self.epochs: dict[int, int] = {}
@@ -107,7 +95,7 @@ class Attachment:
         self.clock = NodeClock()
         self.clock.observe(connection.welcome.server_ms, connection.opened_s)
         #: Announces to the node which events are about to start. None if the subscription has no
-        #: `slots`, or the node is too old.
+        #: `slots`.
         self.starts: Starts | None = None
         #: None unless the node has sent `Sharing`.
         self.window: Window | None = None
@@ -148,9 +136,7 @@ class Attachment:
         `sink` and `leave` are passed to `Connection.bind`. `holds_nothing` tells the node that it
         need not wait for this consumer to report its leases.
         """
-        first_bytes = options.buffer_bytes
-        if self.connection.welcome.feature_level >= _PACING_LEVEL:
-            first_bytes = min(first_bytes, FIRST_WINDOW_BYTES)
+        first_bytes = min(options.buffer_bytes, FIRST_WINDOW_BYTES)
         self._bytes = ByteCredits(options.buffer_bytes, first_bytes)
         # Members take the nodes in different orders, so that they do not all ask the same at once.
         self.started_s = -crc32(f"{self.subscription}{options.member}".encode())
@@ -165,7 +151,7 @@ class Attachment:
                 options.start,
                 credits_,
                 options.member,
-                cooperative=self.cooperative,
+                cooperative=True,
                 buffer_bytes=options.buffer_bytes,
                 stall_ms=options.stall_ms,
                 host=options.host_label,
@@ -175,7 +161,7 @@ class Attachment:
                 holds_nothing=holds_nothing,
                 slots=options.slots,
                 reserves=options.reserves,
-                permits=self.connection.welcome.feature_level >= m.EndPermits.level,
+                permits=True,
                 windows=options.slots > 0,
                 first_bytes=first_bytes,
                 times=True,
@@ -355,7 +341,7 @@ class Attachment:
 
     def report_idle(self) -> None:
         """Tell the node that the application waits for events, unless it knows that already."""
-        if self.cooperative and not self.idle:
+        if not self.idle:
             self.idle = True
             self.connection.send_one_way(lambda: m.Idle(self.subscription))
 

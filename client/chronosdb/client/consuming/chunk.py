@@ -164,9 +164,8 @@ class Chunk:
 
     def _require_claims(self) -> None:
         """Have each event claimed, because only the node knows whether its lease still holds."""
-        if self.attachment.cooperative:
-            levels = self.needs.translate(_WITHOUT_PERMITS) or bytes(len(self.marks))
-            self.needs = bytes(max(level, NEEDS_CLAIM) for level in levels)
+        levels = self.needs.translate(_WITHOUT_PERMITS) or bytes(len(self.marks))
+        self.needs = bytes(max(level, NEEDS_CLAIM) for level in levels)
 
     def give_up_permits(self, start: int, stop: int) -> None:
         """Have the events at [start, stop) claimed, because they may not start soon."""
@@ -254,12 +253,10 @@ class Chunk:
     def release(
         self, indices: Iterable[int], cause: m.ReleaseCause, reported_as: str | None = None
     ) -> None:
-        """Return events to the group. On a node too old for that, their leases expire instead.
+        """Return events to the group.
 
         Reserved events go back as unstarted, whatever the `cause`.
         """
-        if not self.attachment.cooperative:
-            return
         if cause != "unstarted" and self.reserved:
             indices = set(indices)
             unstarted = indices & self.reserved

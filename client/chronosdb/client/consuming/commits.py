@@ -24,7 +24,6 @@ from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.transaction import EffectList, warn_of_dropped
-from chronosdb.common.reuse import transact_kind
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     AuthError,
@@ -169,10 +168,6 @@ class CommitSender:
             connection, subscription = await self._route(slices, where)
             fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
             try:
-                kind = transact_kind(effects)
-                connection.require(kind.level, kind.feature)
-                if results:
-                    connection.require(m.ReportJobs.level, "a job's result")
                 reply = connection.send_request(
                     lambda n: m.Commit(n, *fields, leases, token, effects, is_early, results)
                 )

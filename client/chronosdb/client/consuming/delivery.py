@@ -53,11 +53,10 @@ class Settler(Protocol):
     def release(
         self,
         event: Slice,
-        reason: str,
         cause: ReleaseCause = "interrupted",
         reported_as: str | None = None,
     ) -> None:
-        """Return a delivery to the group. A node too old for that gets a nack with `reason`."""
+        """Return a delivery to the group."""
 
     def report(self, event: Slice, ending: Ending) -> None:
         """Report how a delivery has ended, and acknowledge it, both in the background."""
@@ -182,10 +181,10 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         chunk = self._chunk
         if not chunk.is_leased(self._index):
-            self._settler.release(self._slice, "released")
+            self._settler.release(self._slice)
             return False
         if self._index in chunk.reserved and chunk.has_expired(self._index, anyio.current_time()):
-            self._settler.release(self._slice, "released", "unstarted")
+            self._settler.release(self._slice, "unstarted")
             return False
         if ack:
             return await self._settler.ack_if_leased(self._slice, will_report=will_report)
@@ -239,8 +238,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
     @property
     def can_report(self) -> bool:
-        """Whether the node is new enough for `report`, which otherwise only acks."""
-        return self._chunk.attachment.can_report
+        """Always true: every supported node takes `report`."""
+        return True
 
     @property
     def has_history(self) -> bool:
@@ -303,7 +302,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             choices = ", ".join(_RELEASE_REASONS)
             raise InvalidArgument(f"reason must be one of {choices}, not {reason!r:.40}")
         reported_as = None if reason == "interrupted" else reason
-        self._settler.release(self._slice, "released", "interrupted", reported_as)
+        self._settler.release(self._slice, "interrupted", reported_as)
 
     async def dead_letter(
         self, reason: str = "", *, error: BaseException | ErrorTrace | None = None
@@ -314,7 +313,6 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
         Raises:
             LeaseLost: this consumer no longer holds the lease.
-            Conflict: the node is too old for this request.
         """
         await self._nack(verdict(reason, final=True, error=error))
 
@@ -336,7 +334,6 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
         Raises:
             LeaseLost: this consumer no longer holds the lease.
-            Conflict: the node is too old for `counts=False`.
         """
         await self._nack(verdict(reason, delay, counts=counts, error=error))
 

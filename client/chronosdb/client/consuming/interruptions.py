@@ -89,4 +89,4 @@ class Interruptions:
                 if failed and event.chunk.marks[event.start] == OPEN and not self._inbox.closed:
                     self._settler.nack_soon((event,), _REASON)
                 else:
-                    self._settler.release(event, _REASON)
+                    self._settler.release(event)

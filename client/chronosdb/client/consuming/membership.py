@@ -1,8 +1,7 @@
 """Group membership across all nodes that lead a topic's partitions.
 
 A background task keeps one subscription per leader, and unsubscribes while the application has
-stopped consuming. Acks, nacks and deadline extensions go to the current leader. Before feature level
-4, only an ack is valid on another connection than the one that delivered the event.
+stopped consuming. Acks, nacks and deadline extensions go to the current leader.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -226,17 +225,13 @@ class Membership:
     async def lease_holder(self, chunk: Chunk) -> Attachment:
         """Return the subscription through which to nack, extend or commit a chunk's events.
 
-        If leases can move, this waits for the subscription on the partition's current leader.
-        Otherwise it is the subscription that delivered the events.
+        That is the subscription on the partition's current leader, for which this waits.
 
         Raises:
-            LeaseLost: the leases have ended, because the consumer has left, or because it lost its
-                connection to a node that is too old to resume them.
+            LeaseLost: the leases have ended, because the consumer has left.
         """
-        if chunk.attachment.can_resume and not self._inbox.ended:
-            current = await self.attachment(chunk.partition)
-            if current.can_resume:
-                return current
+        if not self._inbox.ended:
+            return await self.attachment(chunk.partition)
         return self.require_live(chunk.attachment)
 
     def require_live(self, attachment: Attachment) -> Attachment:

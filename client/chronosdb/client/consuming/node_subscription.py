@@ -18,7 +18,7 @@ from chronosdb.client.network.connection import Push
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, ConnectionLost, NotFound
+from chronosdb.wire.errors import ChronosError, ConnectionLost, NotFound
 from chronosdb.wire.limits import MAX_CREDITS
 
 #: The longest pause after a failed connection. It is short, because connecting has its own backoff.
@@ -108,7 +108,7 @@ class NodeSubscription:
     def has_leases(self) -> bool:
         """Whether the application has events whose leases would end by leaving this node."""
         attachment = self.attachment
-        if attachment is None or not attachment.can_resume:
+        if attachment is None:
             return False
         return any(chunk.attachment is attachment and chunk.held() for chunk in self._inbox.leases)
 
@@ -197,10 +197,8 @@ class NodeSubscription:
 
     async def _subscribe(self, attachment: Attachment) -> Attachment:
         """Subscribe on a new connection, and wait for the node's confirmation."""
-        if self._options.mode == "fair" and attachment.connection.welcome.feature_level < 2:
-            raise Conflict("a fair group needs feature level 2: upgrade ChronosDB on the nodes")
         connection = attachment.connection
-        if self._options.slots and connection.welcome.feature_level >= m.Starting.level:
+        if self._options.slots:
             attachment.starts = Starts(
                 connection, self._number, attachment.clock, self._inbox.notify
             )

@@ -70,11 +70,9 @@ class Reporting(NamedTuple):
             indices.add(index)
         self.finishing.add(event)
 
-        def then(needs_ack: bool) -> None:
+        def then() -> None:
             self.finishing.discard(event)
             chunk.reporting.discard(index)
-            if needs_ack:
-                self.membership.acks.add(chunk.source, (attempt.position, attempt.position + 1))
             settle()
 
         self.reports.add(self.origin, chunk.source, attempt, then)

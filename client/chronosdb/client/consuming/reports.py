@@ -45,8 +45,8 @@ class _Lane(NamedTuple):
     kind: Literal["plain", "urgent", "results"]
 
 
-#: Called after a report, with whether the job still needs an ack, as it does on an older node.
-Then: TypeAlias = Callable[[bool], None]
+#: Called once a report has succeeded or is given up.
+Then: TypeAlias = Callable[[], None]
 
 
 class Reports:
@@ -77,7 +77,7 @@ class Reports:
                 1, "the client is closed" if self._cluster.closed else "too many are waiting"
             )
             if then is not None:
-                then(False)
+                then()
             return
         self._is_overdue = False
         is_urgent = then is not None or attempt.ended_as in FAILED_OUTCOMES
@@ -115,39 +115,33 @@ class Reports:
             while queue and len(batch) < MAX_REPORTED and nbytes < _REQUEST_BYTES:
                 batch.append(queue.popleft())
                 nbytes += _size(batch[-1][0])
-            needs_ack = await self._send(lane, [attempt for attempt, _ in batch])
+            await self._send(lane, [attempt for attempt, _ in batch])
             self._nbytes -= nbytes
             self._is_overdue = False
             for _, then in batch:
                 if then is not None:
-                    then(needs_ack)
+                    then()
             if lane.kind == "plain" and len(queue) < MAX_REPORTED:
                 await anyio.sleep_until(next_s)
         del self._queues[lane]
         self._drained.fire()
 
-    async def _send(self, lane: _Lane, attempts: list[m.Reported]) -> bool:
-        """Send one request while its errors are temporary, and return whether acks must follow."""
+    async def _send(self, lane: _Lane, attempts: list[m.Reported]) -> None:
+        """Send one request, and repeat it while its errors are temporary."""
         topic, group, worker = lane.origin
         partition, since_ms = lane.source
-        kind: type[m.Report] = m.ReportJobs
-        while attempts:
+        request = m.ReportJobs(0, topic, partition, group, since_ms, worker, attempts)
+        while True:
             try:
-                request = kind(0, topic, partition, group, since_ms, worker, attempts)
                 problem = (await self._cluster.call(request)).warning
             except ChronosError as error:
                 if error.retryable and not self._cluster.closed:
                     await anyio.sleep(_RETRY_S)
                     continue
-                if kind is m.ReportJobs and "feature_level" in error.details:
-                    kind = m.Report
-                    attempts = list(filter(None, map(m.Reported.before_level_9, attempts)))
-                    continue
                 problem = error.message
             if problem:
                 self._warn(len(attempts), problem)
-            break
-        return kind is m.Report
+            return
 
     def _warn(self, count: int, why: str) -> None:
         self._lost += count

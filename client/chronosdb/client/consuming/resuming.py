@@ -89,7 +89,7 @@ class Resumer:
         orphans = (chunk for chunk in leases if chunk in leases.orphans)
         jobs = ((chunk, index) for chunk in orphans for index in leases.running(chunk, now_s))
         for chunk, index in islice(jobs, LISTED_MAX):
-            if (leader := attached(chunk.partition)) is not None and leader.can_resume:
+            if (leader := attached(chunk.partition)) is not None:
                 runs = Slice(chunk, index, index + 1).runs()
                 reply = leader.extend(chunk.source, runs, chunk.attempts[index], 0, started=True)
                 reply.then(partial(self._inbox.losses.check, chunk.attachment, chunk, [index]))

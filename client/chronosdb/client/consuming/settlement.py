@@ -11,7 +11,7 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import OPEN, SETTLED, Chunk, Slice
+from chronosdb.client.consuming.chunk import SETTLED, Slice
 from chronosdb.client.consuming.claims import claim
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.interruptions import Interruptions
@@ -23,7 +23,7 @@ from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.client.transaction import EffectList, TransactionBlock
-from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
+from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader
 from chronosdb.wire.messages import ReleaseCause
 
 logger = logging.getLogger(__name__)
@@ -95,7 +95,7 @@ class Settlement:
             )
         except ChronosError as error:
             if not error.retryable:
-                self.release(event, "released", "unstarted")
+                self.release(event, "unstarted")
                 if isinstance(error, LeaseLost):
                     return False
                 raise
@@ -159,10 +159,9 @@ class Settlement:
         if index in chunk.reporting or (
             chunk.marks[index] == SETTLED and index not in chunk.returned
         ):
-            is_wanted = is_early or chunk.attachment.keeps_history or not is_plain
-            if is_wanted and chunk.attachment.can_report:
+            if is_early or chunk.attachment.keeps_history or not is_plain:
                 self._reporting.after_ack(event, ending, self._now())
-        elif is_plain or not (chunk.attachment.can_report or ending.result_json):
+        elif is_plain:
             self.ack_soon(event)
         else:
             self._finish(event, ending)
@@ -192,7 +191,7 @@ class Settlement:
     def _abort(self, event: Slice) -> None:
         """End a delivery whose work was cut short. Being stopped is not a failure."""
         if event.start in event.chunk.stopping:
-            self.release(event, "stopped")
+            self.release(event)
         else:
             self.nack_soon((event,), _ABORTED)
 
@@ -203,7 +202,6 @@ class Settlement:
     def release(
         self,
         event: Slice,
-        reason: str,
         cause: ReleaseCause = "interrupted",
         reported_as: str | None = None,
     ) -> None:
@@ -211,12 +209,9 @@ class Settlement:
         chunk = event.chunk
         if event.start in chunk.reporting:
             return
-        if chunk.attachment.cooperative:
-            if cause != "unstarted" and chunk.is_leased(event.start):
-                self._reporting.note((event,), "interrupted", self._now())
-            self.inbox.release(chunk, event.indices, cause, reported_as)
-        elif chunk.marks[event.start] == OPEN:
-            self.nack_soon((event,), reason)
+        if cause != "unstarted" and chunk.is_leased(event.start):
+            self._reporting.note((event,), "interrupted", self._now())
+        self.inbox.release(chunk, event.indices, cause, reported_as)
         self._settle_returned((event,))
 
     async def nack(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
@@ -224,12 +219,6 @@ class Settlement:
 
         Return LeaseLost errors for events that this consumer no longer holds.
         """
-        if verdict.final and not all(part.chunk.attachment.cooperative for part in slices):
-            raise Conflict("this node is too old to dead-letter on request: upgrade it, or nack")
-        if not (verdict.counts or all(part.chunk.attachment.can_postpone for part in slices)):
-            raise Conflict(
-                "this node is too old for counts=False: upgrade it, or let the nack count"
-            )
         ended = {one for part in slices for one in self._left_behind(part)}
         self._reporting.note(slices, "nacked", self._now())
         self._settle_returned(slices)
@@ -333,16 +322,17 @@ class Settlement:
     async def _nack_once(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
         """Make one attempt to nack events, and return an error for each lease found to be lost."""
         lost: list[LeaseLost] = []
-        replies: list[tuple[Chunk, Attachment, ResponseFuture]] = []
+        replies: list[tuple[int, Attachment, ResponseFuture]] = []
         for part in slices:
             try:
                 holder = await self.membership.lease_holder(part.chunk)
-                replies += [(part.chunk, holder, one) for one in _send_nacks(holder, part, verdict)]
+                partition = part.chunk.partition
+                replies += [(partition, holder, one) for one in _send_nacks(holder, part, verdict)]
             except LeaseLost as error:
                 lost.append(error)
         for sent in replies:
             try:
-                await self._lease_response(*sent)
+                await self.membership.settled(*sent)
             except LeaseLost as error:
                 lost.append(error)
         return lost
@@ -375,21 +365,6 @@ class Settlement:
                 raise _leader_changed(error) from None
             raise
 
-    async def _lease_response(
-        self, chunk: Chunk, holder: Attachment, reply: ResponseFuture
-    ) -> None:
-        """Wait for the response to a nack or an extension.
-
-        If the leader changes, raise NotLeader, which is retried. With a node that is too old to
-        resume leases, raise LeaseLost instead.
-        """
-        try:
-            await self.membership.settled(chunk.partition, holder, reply)
-        except NotLeader as error:
-            if holder.can_resume:
-                raise
-            raise _leader_changed(error) from None
-
     async def _extend_once(self, event: Slice, extend_ms: int) -> None:
         chunk = event.chunk
         holder = await self.membership.lease_holder(chunk)
@@ -397,7 +372,7 @@ class Settlement:
             raise LeaseLost(_LEFT_BEHIND)
         attempt = chunk.attempts[event.start]
         reply = holder.extend(chunk.source, event.runs(), attempt, extend_ms, started=True)
-        await self._lease_response(chunk, holder, reply)
+        await self.membership.settled(chunk.partition, holder, reply)
         self.inbox.extend(chunk, anyio.current_time() + extend_ms / 1000)
 
 

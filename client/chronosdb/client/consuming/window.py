@@ -27,7 +27,7 @@ class Window:
         self._subscription = subscription
         self._on_answer = on_answer
         self._now_s = loop_clock()
-        #: As the node has last said in `Sharing`. An older one never says that it has no events.
+        #: As the node has last said in `Sharing`.
         self.is_shared = False
         self.may_have_events = True
         #: The events that have arrived, and the deliveries since a request last went unfilled.

@@ -44,7 +44,7 @@ class Windows:
 
     @property
     def apply(self) -> bool:
-        """False for an only member, whose buffer delays nobody, and if any node is too old."""
+        """False for an only member, whose buffer delays nobody, and until each node has said."""
         return all(one.window and one.window.is_shared for one in self._attachments())
 
     @property

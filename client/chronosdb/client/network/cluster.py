@@ -94,11 +94,6 @@ class Cluster:
         """Whether the client is closed."""
         return self._nodes.closed
 
-    def supports(self, kind: type[m.Message]) -> bool:
-        """Tell whether the nodes may know a kind of message; False only if one is too old for it."""
-        some = self._nodes.some
-        return some is None or some.welcome.feature_level >= kind.level
-
     # ---- requests ----------------------------------------------------------------------------
 
     async def call[R: m.Message](
@@ -125,14 +120,6 @@ class Cluster:
             return []
         addressed = ((Partition(one.topic, one.partition), one.numbered, 1) for one in requests)
         return await self.call_all(addressed, requests[0].expected(), IN_FLIGHT)
-
-    async def call_compatible[R: m.Message](
-        self, level: int, request: m.Request[R], older: m.Request[R]
-    ) -> R:
-        """Send a request to any node, or `older` if that node lacks feature level `level`."""
-        return await self._on_any_node(
-            older, lambda to: to.call(request if to.welcome.feature_level >= level else older)
-        )
 
     async def _find_upgraded(self, request: m.Message, older: Connection) -> Connection:
         """Return a connection to a node that supports `request`, which the node `older` lacks.

@@ -269,18 +269,13 @@ class Connection:
             return reply, True
         return reply, False
 
-    def require(self, level: int, feature: str) -> None:
-        """Raise Conflict unless the node supports a feature level."""
-        if level > self.welcome.feature_level:
-            raise Conflict(
-                f"{feature} needs feature level {level}, which this node does not"
-                " support: upgrade ChronosDB on the nodes",
-                details={"feature_level": level},
-            )
-
     def _encode(self, message: m.Message) -> bytes:
-        if message.level:
-            self.require(message.level, message.feature)
+        if message.level > self.welcome.feature_level:
+            raise Conflict(
+                f"{message.feature} needs feature level {message.level}, which this node does not"
+                " support: upgrade ChronosDB on the nodes",
+                details={"feature_level": message.level},
+            )
         data = self._session.send(message)
         if len(data) - LENGTH_BYTES > self.welcome.max_frame_bytes:
             raise InvalidArgument(

@@ -32,7 +32,7 @@ from chronosdb.wire.errors import (
     ProtocolError,
     TlsError,
 )
-from chronosdb.wire.limits import PROTOCOL_VERSION
+from chronosdb.wire.limits import OLDEST_LEVEL, PROTOCOL_VERSION
 
 #: The timeout for connecting to one address, including the handshake but not the lookup.
 DIAL_S: Final = 5.0
@@ -243,6 +243,12 @@ def _accepted(message: object) -> m.Welcome:
             raise ProtocolError(
                 f"the node speaks protocol {message.version}, but this client speaks"
                 f" {PROTOCOL_VERSION}; install the client version that matches the node"
+            )
+        case m.Welcome() if message.feature_level < OLDEST_LEVEL:
+            raise ProtocolError(
+                f"node {message.node_id} is too old for this client: it supports feature level"
+                f" {message.feature_level}, and the client needs {OLDEST_LEVEL}; upgrade ChronosDB on"
+                " the nodes first, or install the client version that matches them"
             )
         case m.Welcome() if message.max_frame_bytes < MIN_FRAME_BYTES:
             raise ProtocolError(

@@ -18,9 +18,6 @@ MIN_INTERVAL_S: Final = 0.05
 _ANNOUNCED_INTERVAL_S: Final = 0.01
 #: The number of nodes that must report a topic as missing. A single node may be lagging.
 NOT_FOUND_QUORUM: Final = 2
-#: After this many consecutive refreshes with connections to at most half of the nodes, ask the
-#: other nodes first. Nodes up to 0.9.0 do not say when they are unsure.
-MAX_MINORITY_REFRESHES: Final = 4
 #: Try another node if there is no response within this time.
 RESPONSE_TIMEOUT_S: Final = 1.0
 
@@ -51,9 +48,6 @@ class MetadataRefresher:
         self._refreshes: dict[str, _Refresh] = {}
         #: By topic, the address of the node that was asked last.
         self._last_queried: dict[str, str] = {}
-        #: The number of consecutive refreshes with connections to at most half of the nodes. Those
-        #: nodes may be cut off from the rest, and then know nothing of new leaders.
-        self._minority_refreshes = 0
         #: The topic and the address of each running `_double_check`.
         self._checks: set[tuple[str, str]] = set()
 
@@ -112,16 +106,7 @@ class MetadataRefresher:
         """Ask one node after another for a topic's partition leaders; return True on success."""
         with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
             await self._nodes.any()
-        candidates = self._candidates(topic, notifier)
-        self._minority_refreshes = (
-            self._minority_refreshes + 1 if len(candidates) <= len(self._nodes.others()) else 0
-        )
-        if self._minority_refreshes > MAX_MINORITY_REFRESHES:
-            self._minority_refreshes = 0
-            described = await self._others_describe(topic, state)
-            if described or state.not_found == NOT_FOUND_QUORUM:
-                return described
-        for connection in candidates:
+        for connection in self._candidates(topic, notifier):
             self._last_queried[topic] = connection.welcome.address
             if len(self._last_queried) > MAX_KNOWN:
                 del self._last_queried[next(iter(self._last_queried))]

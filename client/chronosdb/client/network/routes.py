@@ -23,15 +23,10 @@ from chronosdb.wire.errors import AuthError, ChronosError, Conflict, ConnectionL
 
 #: The detail of an error that holds the address of a node that runs, but is out of reach.
 UNREACHABLE: Final = "unreachable"
-_TOO_OLD: Final = "the node that this client reaches is too old to relay"
 #: How long advertised addresses are tried alone: normally, and if an entry is the way that is known
 #: to work. A worker must be back within a node's `reconnect_grace` to keep its leases.
 _HEAD_START_S: Final = 0.5
 _SHORT_HEAD_START_S: Final = 0.05
-
-
-class _TooOld(ConnectionLost):
-    """The entry node cannot relay, nor say whether the wanted node runs."""
 
 
 class Routes:
@@ -119,21 +114,16 @@ class Routes:
 
     async def _relayed(self, text: str) -> Connection:
         """Ask for the node at an address that is known to work. An empty error means none is."""
-        connections = list(self._connections())
-        able = (one.dialled for one in connections if one.welcome.relayed_by is not None)
-        entries = [one for one in dict.fromkeys((*able, *self._known.entries())) if one is not None]
+        working = (one.dialled for one in self._connections())
+        entries = list(filter(None, dict.fromkeys((*working, *self._known.entries()))))
         if not entries:
-            raise _TooOld(_TOO_OLD) if connections else ConnectionLost("")
+            raise ConnectionLost("")
         entry = entries[self._attempts[text] % len(entries)]
         dialer = replace(self._dialer, hello=self._dialer.hello.to(text))
         if len(self._attempts) > MAX_ADDRESSES:
             self._attempts.clear()
         self._attempts[text] += 1
-        connection = await dialer.dial_one(entry)
-        if connection.welcome.relayed_by is None and connection.welcome.address != text:
-            await connection.discard(_TooOld(_TOO_OLD))
-            raise connection.loss()
-        await _checked(connection, text)
+        connection = await _checked(await dialer.dial_one(entry), text)
         del self._attempts[text]
         return connection
 
@@ -141,14 +131,12 @@ class Routes:
         """Combine the errors of the direct attempt and of the last relayed one."""
         direct, *_, relayed = errors
         # A rejection stands, unless a balancer may yet give the cluster's own answer.
-        may_pass = relayed.retryable and not isinstance(relayed, _TooOld) and self._known.entries()
+        may_pass = relayed.retryable and self._known.entries()
         if not relayed.message or not (direct.retryable or may_pass):
             return direct
         remedy = f"make {text} reachable from here, or change that node's setting advertise"
         details = direct.details
-        if isinstance(relayed, _TooOld):
-            why = f"{relayed.message}, so if the other runs, {remedy}"
-        elif isinstance(relayed, Conflict):
+        if isinstance(relayed, Conflict):
             why = f"that node runs, but {relayed.message}; {remedy}"
             details = {UNREACHABLE: text}
         else:

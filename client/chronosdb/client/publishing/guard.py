@@ -16,8 +16,7 @@ class Guard:
 
     They save a look-up before the publish. If a condition does not hold, the publish raises
     `Conflict` and stores nothing. Publishing the same content as the id's newest event counts as a
-    duplicate. A guard needs the grant `read` on each topic that it names, and a node that is newer
-    than 0.5.0.
+    duplicate. A guard needs the grant `read` on each topic that it names.
 
     Args:
         headers: A pending event with the id must have these headers, and the same key. With None,

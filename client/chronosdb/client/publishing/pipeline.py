@@ -2,8 +2,7 @@
 
 A request may follow unanswered ones on their connection, as a `PublishInOrder`: if the node refuses
 one, it refuses those behind it too. After a failure, only the oldest request is sent or retried, and
-a batch stays the oldest until each of its events has an outcome. A node that lacks `PublishInOrder`
-gets one request at a time.
+a batch stays the oldest until each of its events has an outcome.
 """
 
 from collections import Counter, defaultdict, deque
@@ -16,7 +15,7 @@ from typing import Final, TypeAlias
 import anyio
 
 from chronosdb.client.network.cluster import Cluster, Send, SentRequest
-from chronosdb.client.network.connection import Connection, RequestFactory
+from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.outcomes import Outcome, PublishEach, publish_each
@@ -93,7 +92,7 @@ class OrderedBatch:
         while not all(one.admits_next(self._partitions) for one in batches[: batches.index(self)]):
             await self._pipeline.changed.wait()
         connection = self._cluster.open(partition) if self.can_be_followed() else None
-        if connection is not None and _keeps_order(connection):
+        if connection is not None:
             self._pipeline.sequences[partition] += 1
             follows = any(one.awaits(partition) for one in batches)
             place = self._pipeline.stream, self._pipeline.sequences[partition], follows
@@ -151,14 +150,9 @@ class OrderedBatch:
         return not self._has_failed and all(
             first is not None
             and first[0] is self._cluster.open(partition)
-            and _keeps_order(first[0])
             and not isinstance(first[1].response, m.Failed)
             for partition, first in self._first_attempts
         )
-
-
-def _keeps_order(connection: Connection) -> bool:
-    return connection.welcome.feature_level >= m.PublishInOrder.level
 
 
 def _request_in_order(

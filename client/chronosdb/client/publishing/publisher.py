@@ -78,16 +78,14 @@ class ReusingCall(NamedTuple):
     now_ms: Callable[[], int]
     guard: Guard | None = None
 
-    def request(self, connection: Connection | None) -> Callable[..., m.Replace]:
-        """Return the constructor of the request to send now on `connection`.
+    def request(self) -> Callable[..., m.Replace]:
+        """Return the constructor of the request to send now.
 
-        If the call has been delayed and the node is new enough, the request says for how long. The
-        node then judges which events were pending as of the time of the call.
+        If the call has been delayed, the request says for how long. The node then judges which
+        events were pending as of the time of the call.
         """
         if self.guard is not None:
             return request_of(self.guard)
-        if connection is None or connection.welcome.feature_level < m.ReplaceUnstarted.level:
-            return self.reuse.request
         return self.reuse.request_after(self.now_ms() - self.began_ms)
 
 
@@ -172,10 +170,8 @@ async def _publish(
             pieces.append(_Piece(number, group, small))
         else:
             pieces += (_Piece(number, indices) for indices in columns.cut(group))
-    requests = _requests(
-        topic, partitions, columns, pieces, acks, reusing=reusing, connection_to=cluster.open
-    )
-    if may_share and len(pieces) > len(groups) and cluster.supports(m.PublishInOrder):
+    requests = _requests(topic, partitions, columns, pieces, acks, reusing=reusing)
+    if may_share and len(pieces) > len(groups):
         order = lone_batch(cluster)
     if order is not None:
         requests = order.track(requests, partitions)
@@ -252,7 +248,6 @@ def _requests(
     acks: int | None,
     *,
     reusing: ReusingCall | None,
-    connection_to: Callable[[Partition], Connection | None],
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """Yield publish requests, encoding each only when it can be sent."""
     for piece in pieces:
@@ -266,17 +261,12 @@ def _requests(
         else:
             token = replace_token(reusing.id, piece.indices[0], picked(columns.ids, piece.indices))
             fields = topic, piece.partition, batch, token, acks, partitions
-            request = partial(_reusing_request, reusing, partial(connection_to, partition), fields)
+            request = partial(_reusing_request, reusing, fields)
         yield partition, request, len(batch)
 
 
-def _reusing_request(
-    reusing: ReusingCall,
-    connection: Callable[[], Connection | None],
-    fields: tuple[object, ...],
-    number: int,
-) -> m.Message:
-    return reusing.request(connection())(number, *fields)
+def _reusing_request(reusing: ReusingCall, fields: tuple[object, ...], number: int) -> m.Message:
+    return reusing.request()(number, *fields)
 
 
 def reusing_call(

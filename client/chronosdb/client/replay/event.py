@@ -83,7 +83,7 @@ class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
     def state(self) -> str:
         """The event's state when the node sent it: "pending", "fired" or "cancelled".
 
-        It is "unknown" if the node runs an older release, or retention has just deleted the event.
+        It is "unknown" if retention has just deleted the event.
         """
         code = self._chunk.states[self._index]
         return REPLAYED_STATES[code] if code < len(REPLAYED_STATES) else "unknown"

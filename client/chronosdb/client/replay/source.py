@@ -16,7 +16,7 @@ from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, NotFound, ProtocolError, error_from_wire
+from chronosdb.wire.errors import ChronosError, NotFound, ProtocolError, error_from_wire
 from chronosdb.wire.limits import MAX_REPLAYS
 from chronosdb.wire.messages.replay import NO_CUT
 
@@ -192,8 +192,6 @@ class Source:
         """
         assert self.closed
         assert not self._chunks
-        if self._options.by == "cancelled":
-            connection.require(m.RestoreCancelled.level, "a replay by cancel time")
         self._connection = connection
         self._stream = self._next_stream()
         self._granted = self._ahead_bytes if ahead else 0
@@ -348,10 +346,7 @@ async def _open_on_followers(cluster: Cluster, sources: Sequence[Source]) -> Non
     wanted = [s for s in sources if s.prefers_follower and s.closed and not s.has_head]
     if not wanted:
         return
-    try:
-        located = await cluster.call_each([source.locate_request() for source in wanted])
-    except Conflict:  # A leader runs an older release, and serves the replay itself.
-        return
+    located = await cluster.call_each([source.locate_request() for source in wanted])
     async with anyio.create_task_group() as tasks:
         for source, one in zip(wanted, located, strict=True):
             tasks.start_soon(source.open_on_follower, cluster, one)

@@ -70,8 +70,7 @@ class WallClock:
         """
         own_ms = self.own_ms()
         if not skew_ms or not 0 <= own_ms - asked_ms <= skew_ms:
-            # The node is too old to state a tolerance, or the response was too slow for a useful
-            # comparison.
+            # The node states no tolerance, or the response was too slow for a useful comparison.
             return
         differs = not asked_ms - skew_ms <= node_ms <= own_ms + skew_ms
         # The node read its clock between our request and now. Assume the earliest moment: that

@@ -149,7 +149,7 @@ class SyncDelivery:
 
     @property
     def can_report(self) -> bool:
-        """Whether the node is new enough for `report`, which otherwise only acks."""
+        """Always true: every supported node takes `report`."""
         return self._delivery.can_report
 
     @property

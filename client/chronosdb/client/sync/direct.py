@@ -55,7 +55,7 @@ class DirectPublisher:
                     outcome = loan.call(m.Publish(*target, acks, len(leaders)))
                 else:
                     token = replace_token(reusing.id, 0, [event.message_id.encode()])
-                    outcome = loan.call(reusing.request(None)(*target, token, acks, len(leaders)))
+                    outcome = loan.call(reusing.request()(*target, token, acks, len(leaders)))
                 if isinstance(outcome, m.Published):
                     return results([event.message_id], number, outcome)[0]
                 if outcome is not None:

@@ -266,7 +266,7 @@ class Consumer:
         """Log a failed call, and retry or dead-letter its event.
 
         `Reject` dead-letters the event, and `RetryLater` chooses the delay. Any other exception is
-        an ordinary nack, which is also the fallback if the node is too old for the other requests.
+        an ordinary nack.
         """
         error = slot.error() if slot.failure is None else slot.failure
         slot.failure = None  # Its traceback keeps the variables of the call alive.
@@ -294,19 +294,14 @@ class Consumer:
             reason = ""
             traced = cause
             log.error("%s failed", subject, exc_info=error)
-        # If a request fails, the node redelivers the event when its lease ends.
-        if reject and not event.settled:
-            with suppress(ChronosError):
+        if event.settled:
+            return
+        # If the request fails, the node redelivers the event when its lease ends.
+        with suppress(ChronosError):
+            if reject:
                 await event.dead_letter(reason, error=traced)
-        if not counts and not event.settled:
-            with suppress(ChronosError):
-                await event.nack(delay, reason, counts=False)
-            if not event.settled:
-                log.warning("%s counts as failed: the node is too old for counts=False", subject)
-        # This is also reached if the node was too old for one of the requests above.
-        if not event.settled:
-            with suppress(ChronosError):
-                await event.nack(delay, reason, error=traced)
+            else:
+                await event.nack(delay, reason, counts=counts, error=traced)
 
 
 def _outcome(slot: Slot, event: Delivery) -> Outcome | None:

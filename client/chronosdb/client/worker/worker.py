@@ -34,8 +34,7 @@ from chronosdb.wire.limits import WORKER_BUFFER
 _MAX_CONCURRENCY: Final = 10_000
 #: The limit of timeouts and grace periods.
 _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
-#: The prefetch of a fair group. It is small, because an old node may send more events than can
-#: start soon.
+#: The prefetch of a fair group.
 _FAIR_PREFETCH: Final = 8
 #: Buffered events can start in a burst, so a handler with a `group_rate` buffers only the events of
 #: this many seconds.

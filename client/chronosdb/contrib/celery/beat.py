@@ -237,8 +237,7 @@ class Scheduler(beat.Scheduler):
         now_ms = self._now_ms()
         if is_due:
             due_ms = now_ms = max(now_ms, progress.last_ms + 1)
-            # Prefer the computed time, because a process of an older version may use it for this
-            # occurrence.
+            # Prefer the computed time, because every process arrives at the same one.
             with suppress(Exception):
                 due_ms = min(now_ms, upcoming(entry.schedule, progress.last_ms, now_ms))
             claimed_ms = self._claim(f"{progress.key}/after {progress.last_ms}", due_ms)

@@ -2,7 +2,7 @@
 
 - A *marker* holds an entry's last run, and in a header, what the schedule's own clock showed then.
   Its id is the entry's *key*.
-- An *owner* says which entry uses its bare name as its key, as all entries did in 0.4.0.
+- An *owner* says which entry uses its bare name as its key.
 - A `BeatRelease` lists the entries of one release of an application, and when a process last ran it.
 - A *claim* gives one process the right to call `apply_async` for an occurrence.
 
@@ -80,8 +80,8 @@ class BeatStore:
     def key_of(self, entry: EntryId, now_ms: int) -> str:
         """Return the key under which an entry's last run is stored.
 
-        The first entry with a given name uses that name, as 0.4.0 does, so both versions can run at
-        once. Another entry of the same name adds its fingerprint.
+        The first entry with a given name uses that name, so it continues from a stored marker
+        that has no owner. Another entry of the same name adds its fingerprint.
         """
         own = f"{entry.name}/{entry.fingerprint}"
         if self.last_ms(own) is not None:
@@ -118,7 +118,7 @@ class BeatStore:
         # earlier entry of its name.
         runs_ms = [stored_ms] if key in keys else map(self.last_ms, keys)
         known = [last_ms for last_ms in runs_ms if last_ms is not None]
-        # A run that is much newer than all releases was sent by 0.4.0, which records no release.
+        # A run that is much newer than all releases was stored without a release.
         if stored_ms is not None and all(one.seen_ms + _ENDED_MS < stored_ms for one in releases):
             known.append(stored_ms)
         from_ms = max(known, default=now_ms)

@@ -12,7 +12,7 @@ chain's later step, or one whose event has another id. So each revocation is als
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
 from kombu.serialization import loads
@@ -64,27 +64,15 @@ class Revocations:
 
     def note(self, ids: list[str]) -> None:
         """Have workers discard the tasks with these ids, including future ones."""
-        self._write([Event(payload=name.encode()) for name in ids])
-
-    def withdraw(self, topics: Iterable[str], ids: list[str]) -> None:
-        """Replace the waiting tasks that have these ids with revoked copies.
-
-        A task that a worker has cannot be withdrawn. It gets an extra note, in the form that
-        workers of 0.3.0 look for.
-        """
-        revoke = partial(replace_waiting, self._db, ids=list(dict.fromkeys(ids)))
-        notes = [
-            Event(payload=event.message_id.encode(), message_id=str(event.meta["send_id"]))
-            for event in chain.from_iterable(run_each(revoke, list(topics)))
-        ]
-        if notes:
-            self._write(notes)
-
-    def _write(self, notes: list[Event]) -> None:
+        notes = [Event(payload=name.encode()) for name in ids]
         or_create(
             partial(self._db.publish_many, self._topic, notes),
             partial(ensure_topic, self._db, self._topic, _SETTINGS),
         )
+
+    def withdraw(self, topics: Iterable[str], ids: list[str]) -> None:
+        """Replace the waiting tasks that have these ids with revoked copies."""
+        run_each(partial(replace_waiting, self._db, ids=list(dict.fromkeys(ids))), list(topics))
 
     def load(self) -> None:
         """Read the new notes. A worker that is listening also hears of revocations by itself."""

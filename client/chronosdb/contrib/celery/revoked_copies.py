@@ -20,13 +20,12 @@ _UNFINISHED: Final = {"waiting", "running", "retrying", "withdrawn"}
 _FEW: Final = 2
 
 
-def replace_waiting(db: SyncClient, topic: str, ids: list[str]) -> list[StoredEvent]:
-    """Replace the waiting tasks that have some ids. Return those that workers have or had."""
+def replace_waiting(db: SyncClient, topic: str, ids: list[str]) -> None:
+    """Replace the waiting tasks that have some ids."""
     with suppress(NotFound):  # The topic is gone, or has no group and so no backlog.
         # Count the pending tasks first: one that fires meanwhile then shows in the lag.
         if len(ids) <= _FEW or db.count_pending(topic) or db.group(topic, GROUP).lag:
-            return _replace(db, topic, _find(db, topic, ids))
-    return []
+            _replace(db, topic, _find(db, topic, ids))
 
 
 def _find(db: SyncClient, topic: str, ids: list[str]) -> list[StoredEvent]:
@@ -46,7 +45,7 @@ def _find(db: SyncClient, topic: str, ids: list[str]) -> list[StoredEvent]:
     return [*waiting, *new, *_unfinished(db, topic, old)]
 
 
-def _replace(db: SyncClient, topic: str, tasks: list[StoredEvent]) -> list[StoredEvent]:
+def _replace(db: SyncClient, topic: str, tasks: list[StoredEvent]) -> None:
     outcomes = list(zip(tasks, _cancel(db, topic, tasks), strict=True))
     # Another group may have given up a task that Celery's workers have finished.
     doubtful = [task for task, outcome in outcomes if outcome == "partly_cancelled"]
@@ -55,7 +54,6 @@ def _replace(db: SyncClient, topic: str, tasks: list[StoredEvent]) -> list[Store
         sends = digest(" ".join(sorted(str(task.meta["send_id"]) for task in withdrawn)))
         copies = list(map(_copy, withdrawn))
         db.publish_many(topic, copies, replace=True, idempotency_key=f"revoke {sends}")
-    return [task for task, outcome in outcomes if not outcome.endswith("cancelled")]
 
 
 def _cancel(db: SyncClient, topic: str, tasks: list[StoredEvent]) -> list[str]:

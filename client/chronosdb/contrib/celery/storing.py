@@ -6,7 +6,7 @@ called *rivals*, a new task replaces. Any other waiting task keeps its event id,
 takes its second id or its send id.
 
 `store_at_once` has the node make those checks as part of the publish. Only if another task is in the
-way, or the node is too old for that, does `store` look at the ids one by one.
+way does `store` look at the ids one by one.
 """
 
 from collections.abc import Sequence

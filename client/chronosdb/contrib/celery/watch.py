@@ -11,8 +11,7 @@ from chronosdb.contrib.celery.runtime import new_lock, sleep, start_daemon
 
 log: Final = logging.getLogger("chronosdb.celery")
 
-#: Refresh this often even without an announcement. Producers of 0.3.0 and the outbox relay do not
-#: announce a new band.
+#: Refresh this often even without an announcement. The outbox relay does not announce a new band.
 _REFRESH_S: Final = 15.0
 _RETRY_S: Final = 1.0
 

@@ -45,7 +45,7 @@ class Config:
     wait_for_databases: tuple  # type: ignore[type-arg]  # `isinstance` takes no parameters.
     #: Whether a task that has failed becomes a dead letter.
     dead_letters: bool
-    #: Whether only a finished result repeats the arguments. Versions up to 0.10.0 need them in all.
+    #: Whether only a finished result repeats the arguments.
     lean_results: bool
     #: How often a task may raise, and the first and longest wait between two attempts, in seconds.
     max_attempts: int

@@ -24,8 +24,8 @@ _log: Final = logging.getLogger("chronosdb.worker")
 STEP_MS: Final = 5_000
 #: How long a release lives after its last renewal.
 LIFE_MS: Final = 20_000
-#: How often to look for undeclared schedules even if no release has ended. Workers of 0.4.0 store
-#: schedules without announcing a release.
+#: How often to look for undeclared schedules even if no release has ended. A schedule's release
+#: may have ended before this worker saw it.
 _LISTING_MS: Final = 300_000
 _KEY: Final = "releases"
 

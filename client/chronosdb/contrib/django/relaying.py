@@ -53,7 +53,7 @@ def relaying(
     owners = [one.topics for one in backend.sharing_outbox() if one.config.server == config.server]
 
     def prepare(topic: str) -> None:
-        # A row that was written by 0.9.0 or earlier does not say how to create its topic.
+        # A row without the creation header does not say how to create its topic.
         for topics in owners:
             topics.create(topic)
 

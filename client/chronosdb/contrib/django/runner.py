@@ -47,8 +47,6 @@ _WATCH_MAX_S: Final = 300.0
 #: again every `_OFFER_S`.
 _DEPLOY_S: Final = 300.0
 _OFFER_S: Final = 2.0
-#: The delay of a nack that records a failure on a node before 0.11.0. The ack follows at once.
-_UNTIL_ACK_S: Final = 5.0
 
 
 class Runner:
@@ -223,11 +221,8 @@ class Runner:
         try:
             if is_dead:
                 event.dead_letter(error=error)
-            elif event.can_report:
+            else:
                 event.report("failed", error=error)
-            elif not event.is_stopping:
-                event.nack(_UNTIL_ACK_S, counts=False, error=error)
-                event.ack()
         except ChronosError as refusal:
             _log.warning("the story of task %r may lack its error: %r", result.id, refusal)
             if is_dead and not event.settled:

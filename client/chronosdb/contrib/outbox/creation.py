@@ -9,15 +9,14 @@ from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.queue_layout import Layout
 
 _HEADER: Final = "chronosdb.outbox.create"
+#: A stored row may lack the layout, which then is the default one.
 _VALUE: Final = re.compile(r"(\S*) (\d{1,19})(?: ([01]) (\d{1,4}))?")
 _DJANGO_BAND: Final = re.compile(r"\.(high|low)$")
 
 
 def creation_header(group: str, retention_ms: int, layout: Layout) -> dict[str, str]:
     """Return the header that asks for a topic with a group. The relay removes it."""
-    # Omit the default layout, because an older relay parks a row whose header has one.
-    extra = "" if layout == Layout() else f" {layout.fair:d} {layout.partitions}"
-    return {_HEADER: f"{group} {retention_ms}{extra}"}
+    return {_HEADER: f"{group} {retention_ms} {layout.fair:d} {layout.partitions}"}
 
 
 def asks_for_group(event: Event, group: str) -> bool:

@@ -235,10 +235,7 @@ def _is_about(error: ChronosError, row: Row) -> bool:
     """Tell whether a refusal names a topic or a grant that a row needs."""
     grants = _GRANTS.get(action_of(row.verb), ())
     if isinstance(error, NotFound):
-        if "topic" in error.details:
-            return bool(grants) and error.details["topic"] == row.topic
-        # A node before 0.11.0 names the topic only in its message.
-        return bool(grants) and error.message.startswith(f"there is no topic {row.topic!r}")
+        return bool(grants) and error.details.get("topic") == row.topic
     return error.details.get("needs") in [f"{grant}:{row.topic}" for grant in grants]
 
 
@@ -279,6 +276,5 @@ def _is_refusal(error: ChronosError) -> bool:
     if isinstance(error, AuthError):
         return "needs" in error.details
     if isinstance(error, Conflict):
-        # A node before 0.9.0 says so only in its message.
-        return "feature_level" in error.details or "needs feature level" in error.message
+        return "feature_level" in error.details
     return isinstance(error, (NotFound, InvalidArgument))

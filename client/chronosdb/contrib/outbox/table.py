@@ -83,7 +83,7 @@ _TABLES: Final = """
     ORDER BY 1 LIMIT 10"""
 #: `pg_locks` has only the low 32 bits of a transaction id.
 _XIDS: Final = 2**32
-#: A batch's id ends with the ids of its first and last row, unless 0.9.0 or earlier has stamped it.
+#: A batch's id ends with the ids of its first and last row. A stored stamp may lack them.
 _SPAN: Final = re.compile(r":(\d+)-(\d+)$", re.ASCII)
 #: The most ids that a batch spans, and the most parked rows that one statement returns.
 _PAGE: Final = 10_000

@@ -69,7 +69,6 @@ else:
         "ClientMessage",
         "ServerMessage",
         "LARGE_TAGS",
-        "NEEDS_LEVEL_1",
         "REDRIVE_GROUP",
         "decode_from_client",
         "decode_from_server",
@@ -78,8 +77,6 @@ else:
 
 #: The tags of the messages that may exceed MAX_CONTROL_FRAME_BYTES.
 LARGE_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in _KINDS if kind.large)
-#: Requests that a node below feature level 1 cannot decode, and the feature that each belongs to.
-NEEDS_LEVEL_1: Final = {kind: kind.feature for kind in _KINDS if kind.level == 1}
 
 encode = msgspec.msgpack.Encoder().encode
 decode_from_server = msgspec.msgpack.Decoder(ServerMessage).decode

@@ -76,8 +76,6 @@ class UserReply(Answer, frozen=True, array_like=True, tag=170):
 class CreateUser(AdminRequest[UserReply], frozen=True, array_like=True, tag=160):
     """Create a user with a token, a client certificate name, or both."""
 
-    level = 1
-
     name: AccountName
     grants: list[str]
     token_hash: TokenHash | None
@@ -90,8 +88,6 @@ class CreateUser(AdminRequest[UserReply], frozen=True, array_like=True, tag=160)
 class UpdateUser(AdminRequest[UserReply], frozen=True, array_like=True, tag=161):
     """Add grants to a user, and change the fields that are not None."""
 
-    level = 1
-
     name: AccountName
     grants: list[str]
     certificate: CertificateName | None
@@ -102,16 +98,12 @@ class UpdateUser(AdminRequest[UserReply], frozen=True, array_like=True, tag=161)
 class RevokeGrants(AdminRequest[Done], frozen=True, array_like=True, tag=162):
     """Remove grants from a user."""
 
-    level = 1
-
     name: AccountName
     grants: list[str]
 
 
 class RotateToken(AdminRequest[UserReply], frozen=True, array_like=True, tag=163):
     """Give a user a new token. Its other tokens expire within `grace_ms`."""
-
-    level = 1
 
     name: AccountName
     token_hash: TokenHash
@@ -121,8 +113,6 @@ class RotateToken(AdminRequest[UserReply], frozen=True, array_like=True, tag=163
 
 class DeleteUser(AdminRequest[Done], frozen=True, array_like=True, tag=164):
     """Delete a user and close its connections."""
-
-    level = 1
 
     name: AccountName
 
@@ -136,15 +126,11 @@ class UsersPage(Answer, frozen=True, array_like=True, tag=171):
 class ListUsers(AdminRequest[UsersPage], frozen=True, array_like=True, tag=165):
     """Request a page of the users whose names sort after `after`."""
 
-    level = 1
-
     after: Reason
 
 
 class PutRole(AdminRequest[Done], frozen=True, array_like=True, tag=166):
     """Create a role, or replace its grants."""
-
-    level = 1
 
     name: AccountName
     grants: list[str]
@@ -152,8 +138,6 @@ class PutRole(AdminRequest[Done], frozen=True, array_like=True, tag=166):
 
 class DeleteRole(AdminRequest[Done], frozen=True, array_like=True, tag=167):
     """Delete a role that no user has."""
-
-    level = 1
 
     name: AccountName
 
@@ -167,8 +151,6 @@ class RolesPage(Answer, frozen=True, array_like=True, tag=172):
 class ListRoles(AdminRequest[RolesPage], frozen=True, array_like=True, tag=168):
     """Request a page of the roles whose names sort after `after`."""
 
-    level = 1
-
     after: Reason
 
 
@@ -180,8 +162,6 @@ class AccessReply(Answer, frozen=True, array_like=True, tag=173):
 
 class CheckAccess(AdminRequest[AccessReply], frozen=True, array_like=True, tag=169):
     """Ask whether a user (None: the caller) has the access that `grant` describes."""
-
-    level = 1
 
     name: AccountName | None
     grant: Reason

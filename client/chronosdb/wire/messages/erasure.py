@@ -35,9 +35,6 @@ class Erase(AdminRequest[Erased], frozen=True, array_like=True, tag=450):
     One request works for about a second, and its response says where to continue.
     """
 
-    level = 2
-    feature = "erasure"
-
     topic: Name
     key: Key
     after: ErasePlace | None = None
@@ -77,8 +74,5 @@ class ErasureReply(Answer, frozen=True, array_like=True, tag=453):
 
 class DescribeErasure(AdminRequest[ErasureReply], frozen=True, array_like=True, tag=452):
     """Ask whether the bytes of a topic's erased events have left every replica's files."""
-
-    level = 2
-    feature = "erasure"
 
     topic: Name

@@ -133,7 +133,7 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
 
     `batch` has a rescheduled event's new due time unless the order is "offset" or "published". In
     those, `due` holds each event's latest due time (i64), or is empty if none differs.
-    `states` holds one index into `REPLAYED_STATES` per event. Older nodes send neither column.
+    `states` holds one index into `REPLAYED_STATES` per event.
     """
 
     large = True
@@ -194,8 +194,6 @@ class LocateReplay(PartitionRequest[ReplayLocated], frozen=True, array_like=True
     """
 
     when_busy = "follows"
-    level = 1
-    feature = "replay from followers"
 
     by: ReplayBy
     start: Millis | None
@@ -208,8 +206,5 @@ class FollowerReplay(Replay, frozen=True, array_like=True, tag=194):
     The follower sends nothing until it has applied the leader's committed records. `follow` must be
     false. After any error, resume on another replica: only the leader's errors are final.
     """
-
-    level = 1
-    feature = "replay from followers"
 
     committed: CommittedRange

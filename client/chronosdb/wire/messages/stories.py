@@ -4,7 +4,6 @@ import json
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
-from msgspec.structs import replace
 
 from chronosdb.wire.choices import AttemptEnding, JobEnding, JobStatus, OutcomeState
 from chronosdb.wire.errors import Conflict
@@ -87,8 +86,8 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     Attributes:
         state: "waiting", "running", "retrying", "acked", "expired", "withdrawn" or "dead";
             "stopped" if `cancel(running=True)` has ended an attempt;
-            "skipped" if the group began after the event; "finished" if a version before 0.3.0
-            settled it, which kept no reason.
+            "skipped" if the group began after the event; "finished" if the record that
+            settled it has no reason.
         attempt: The running attempt, or the next one of a retry; otherwise 0.
         next_ts: When the retry is due, in epoch ms.
         worker: The member that runs the event, or has it in its buffer.
@@ -106,7 +105,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         attempts: The last ten attempts that have ended, oldest first, if the group has `history`.
         status: What is known of the job, whereas `state` describes its delivery: "waiting",
             "running", "retrying", "succeeded", "failed", "lost", "retried", "ignored", "cancelled",
-            "terminated", "expired", "skipped" or "unknown". None from a node before 0.12.0.
+            "terminated", "expired", "skipped" or "unknown".
         result_json: A succeeded job's result as JSON text, or None; see `result`.
         result_bytes: The size of that result, or 0. If the results of all groups do not fit into
             one story, some have only this size: ask for the story in their `group`.
@@ -180,30 +179,17 @@ class GetStory(PartitionRequest[StoryReply], frozen=True, array_like=True, tag=3
     """Request an event by message id, with its outcome in each group."""
 
     when_busy = "follows"
-    level = 2
-    feature = "an event's story"
 
     message_id: RawId
     partitions: ChosenOf = 0
-    #: Names one of the id's events. Nodes before 0.11.0 ignore this, and answer for the newest.
+    #: Names one of the id's events. None stands for the newest.
     offset: Count | None = None
-    #: The only group to describe. Nodes before 0.12.0 ignore this.
+    #: The only group to describe.
     group: Name | None = None
-
-    def check(self, reply: StoryReply) -> StoryReply:
-        """Return the response, or raise Conflict if an older node has told another event's story."""
-        if reply.event.state and self.offset not in {None, reply.event.offset}:
-            raise Conflict("the partition's leader tells only the newest event's story: upgrade it")
-        if self.group is None:
-            return reply
-        return replace(reply, groups=[one for one in reply.groups if one.group == self.group])
 
 
 class AwaitEnd(GetStory, frozen=True, array_like=True, tag=854):
     """Request an event's story as soon as that `has_ended`, however long that takes."""
-
-    level = 9
-    feature = "waiting for a job's end"
 
 
 class StopWaiting(Message, frozen=True, array_like=True, tag=855):
@@ -211,7 +197,6 @@ class StopWaiting(Message, frozen=True, array_like=True, tag=855):
 
     when_busy = "follows"
     sender = "client"
-    level = 9
 
     wait: RequestId
 
@@ -236,8 +221,6 @@ class ListGroupEvents(PartitionRequest[GroupEventsPage], frozen=True, array_like
     """Request a group's running or retrying events (both if None), from `position` on."""
 
     when_busy = "follows"
-    level = 2
-    feature = "listing a group's events"
 
     group: Name
     state: Annotated[str, Meta(pattern=r"^(running|retrying)\Z")] | None
@@ -249,8 +232,6 @@ class ListJobs(PartitionRequest[GroupEventsPage], frozen=True, array_like=True, 
     """Request a group's jobs that have one of some statuses, from `position` on."""
 
     when_busy = "follows"
-    level = 9
-    feature = "listing jobs by status"
 
     group: Name
     statuses: Annotated[
@@ -272,8 +253,6 @@ class RetryNow(PartitionRequest[RetriedNow], frozen=True, array_like=True, tag=3
     """Make a group's waiting retries due: those of `ids`, or if None, all from `position` on."""
 
     when_busy = "follows"
-    level = 2
-    feature = "making retries due"
 
     group: Name
     ids: Annotated[list[RawId], Meta(max_length=MAX_RETRY_IDS)] | None
@@ -297,8 +276,6 @@ class CancelMany(PartitionRequest[CancelledMany], frozen=True, array_like=True, 
     when_busy = "waits"
     effort = 7
     large = True
-    level = 6
-    feature = "cancelling many events"
 
     events: Annotated[list[tuple[RawId, Key | None]], Meta(min_length=1, max_length=MAX_BATCH_IDS)]
     queued: bool = False
@@ -313,8 +290,6 @@ class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336)
 
     when_busy = "waits"
     effort = 9
-    level = 2
-    feature = "withdrawing queued events"
     #: The last state from which it takes an event.
     reach: ClassVar[_Reach] = "queued"
 
@@ -326,16 +301,12 @@ class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336)
 class WithdrawRetries(Withdraw, frozen=True, array_like=True, tag=343):
     """Do what `Withdraw` does, and also stop the event's waiting retries."""
 
-    level = 3
-    feature = "stopping retries"
     reach: ClassVar[_Reach] = "retries"
 
 
 class WithdrawRunning(WithdrawRetries, frozen=True, array_like=True, tag=640):
     """Do what `WithdrawRetries` does, and also stop the event's running attempts."""
 
-    level = 6
-    feature = "stopping running jobs"
     reach = "running"
 
     #: The node that takes the request replaces this with the name of its session's user.
@@ -356,8 +327,6 @@ class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=Tr
     """Do what `CancelWhere` does, and then withdraw the matching events that have fired."""
 
     when_busy = "follows"
-    level = 2
-    feature = "withdrawing queued events"
     #: As in `CancelByTask`.
     reach: ClassVar[str] = "queued"
 
@@ -373,16 +342,12 @@ class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=Tr
 class WithdrawRetriesWhere(WithdrawWhere, frozen=True, array_like=True, tag=344):
     """Do what `WithdrawWhere` does, and also stop the waiting retries of the matching events."""
 
-    level = 3
-    feature = "stopping retries"
     reach = "retries"
 
 
 class WithdrawRunningWhere(WithdrawRetriesWhere, frozen=True, array_like=True, tag=641):
     """Do what `WithdrawRetriesWhere` does, and also stop the matching events' running attempts."""
 
-    level = 6
-    feature = "stopping running jobs"
     reach = "running"
 
     #: As in `WithdrawRunning`.

@@ -24,7 +24,7 @@ class TopicTimeline(Struct, frozen=True, array_like=True):
         lag: The fired events that each consumer group has not finished with.
         due: The pending events in each bucket, one axis after another; empty if none is pending.
         paused: The consumer groups that are paused.
-        log_bytes: The size of one replica of its logs; None if a node is too old to say.
+        log_bytes: The size of one replica of its logs.
     """
 
     name: str
@@ -73,8 +73,5 @@ class TimelineReply(Answer, frozen=True, array_like=True, tag=191):
 
 class ReadTimeline(AdminRequest[TimelineReply], frozen=True, array_like=True, tag=190):
     """Request the timeline of one topic, or of all. Any node accepts the request."""
-
-    level = 1
-    feature = "the timeline"
 
     topic: Name | None

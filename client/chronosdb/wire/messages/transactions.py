@@ -67,8 +67,6 @@ class Commit(Request[Committed], frozen=True, array_like=True, tag=141):
 
     when_busy = "follows"
     large = True
-    level = 1
-    feature = "a transaction"
 
     topic: Name
     group: Name
@@ -78,10 +76,10 @@ class Commit(Request[Committed], frozen=True, array_like=True, tag=141):
     leases: memoryview
     token: RequestToken
     effects: AllEffects
-    #: Whether the jobs are about to start, and will report their ends. None is as from a client
-    #: before 0.12.0: without effects, from a member that `reserves`, it leaves them "unknown".
+    #: Whether the jobs are about to start, and will report their ends. With None, a commit
+    #: without effects, from a member that `reserves`, leaves them "unknown".
     is_early: bool | None = None
-    #: The results of some of the jobs, by position. This needs feature level 9.
+    #: The results of some of the jobs, by position.
     results: Annotated[dict[Count, ResultJson], Meta(max_length=MAX_TRANSACTION_TOPICS)] = field(
         default_factory=dict
     )
@@ -93,8 +91,6 @@ class Transact(Request[Committed], frozen=True, array_like=True, tag=142):
     when_busy = "waits"
     effort = 20
     large = True
-    level = 1
-    feature = "a transaction"
 
     transaction_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
     effects: AllEffects

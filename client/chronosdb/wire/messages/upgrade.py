@@ -41,10 +41,6 @@ class UpgradeReply(Answer, frozen=True, array_like=True, tag=112):
 class DescribeUpgrade(AdminRequest[UpgradeReply], frozen=True, array_like=True, tag=110):
     """Ask for the upgrade status."""
 
-    level = 1
-
 
 class FinalizeUpgrade(AdminRequest[UpgradeReply], frozen=True, array_like=True, tag=111):
     """Raise the cluster's feature level. Fails while any node is not upgraded or unreachable."""
-
-    level = 1

@@ -29,7 +29,7 @@ class WebhookSettings(Struct, frozen=True, array_like=True):
     max_attempts: Count | None = None
     backoff_ms: _Span | None = None
     backoff_max_ms: _Span | None = None
-    #: The limits per key; 0 removes one. Nodes below feature level 4 ignore them.
+    #: The limits per key; 0 removes one.
     key_concurrency: Count | None = None
     key_rate: Annotated[float, Meta(ge=0)] | None = None
 
@@ -40,10 +40,7 @@ class WebhookSettings(Struct, frozen=True, array_like=True):
 
 
 class WebhookCredentials(Struct, frozen=True, array_like=True):
-    """What an endpoint needs to accept a call. None keeps the headers, or has a secret generated.
-
-    Nodes below feature level 3 ignore it.
-    """
+    """What an endpoint needs to accept a call. None keeps the headers, or has a secret generated."""
 
     #: The webhook's own headers, which replace all earlier ones.
     headers: dict[str, str] | None = None
@@ -125,9 +122,6 @@ class WebhooksReply(Answer, frozen=True, array_like=True, tag=422):
 class CreateWebhook(AdminRequest[WebhookIssued], frozen=True, array_like=True, tag=423):
     """Create a webhook, and its group if necessary. `settings` must have a URL."""
 
-    level = 2
-    feature = "a webhook"
-
     topic: Name
     group: Name
     settings: WebhookSettings
@@ -140,9 +134,6 @@ class CreateWebhook(AdminRequest[WebhookIssued], frozen=True, array_like=True, t
 class UpdateWebhook(AdminRequest[WebhookReply], frozen=True, array_like=True, tag=424):
     """Change a webhook's settings."""
 
-    level = 2
-    feature = "a webhook"
-
     topic: Name
     group: Name
     settings: WebhookSettings
@@ -152,9 +143,6 @@ class UpdateWebhook(AdminRequest[WebhookReply], frozen=True, array_like=True, ta
 
 class RotateWebhook(AdminRequest[WebhookIssued], frozen=True, array_like=True, tag=425):
     """Issue a new secret. Earlier secrets sign requests for at most `overlap_ms` more."""
-
-    level = 2
-    feature = "a webhook"
 
     topic: Name
     group: Name
@@ -167,9 +155,6 @@ class RotateWebhook(AdminRequest[WebhookIssued], frozen=True, array_like=True, t
 class GetWebhook(AdminRequest[WebhookReply], frozen=True, array_like=True, tag=426):
     """Request one webhook."""
 
-    level = 2
-    feature = "a webhook"
-
     topic: Name
     group: Name
 
@@ -180,17 +165,11 @@ class ListWebhooks(AdminRequest[WebhooksReply], frozen=True, array_like=True, ta
     When one node asks another, the response has only the webhooks that the other node sends.
     """
 
-    level = 2
-    feature = "a webhook"
-
     topic: Name | None
 
 
 class DeleteWebhook(AdminRequest[Done], frozen=True, array_like=True, tag=428):
     """Delete a webhook and, unless `keep_group`, its group."""
-
-    level = 2
-    feature = "a webhook"
 
     topic: Name
     group: Name

@@ -174,8 +174,9 @@ def row_bytes(*fields: bytes) -> int:
 
 def encode_spec(spec: m.ScheduleSpec) -> bytes:
     """Encode a definition. Unused options are left out, so that it equals one stored without them."""
+    has_options = spec.skip_overlap or spec.expires_after_ms is not None
     return msgspec.msgpack.encode(
-        spec if spec.level else msgspec.structs.astuple(spec)[:_BASE_FIELDS]
+        spec if has_options else msgspec.structs.astuple(spec)[:_BASE_FIELDS]
     )
 
 

@@ -234,8 +234,8 @@ def _ignore(names: Iterable[str], options: ReadOptions) -> None:
 def _is_cancelled(state: _Scalar) -> bool:
     if state == "unknown":
         raise ValueError(
-            '"state" is unknown, so the event may have been cancelled; upgrade the node that it'
-            ' came from, or export with "chronos pending list --json"'
+            '"state" is unknown, so the event may have been cancelled; export again, or'
+            ' with "chronos pending list --json"'
         )
     if state not in {"pending", "fired", "cancelled"}:
         raise ValueError(f'"state" is {quoted(state)}, which no export has; {COLUMN_ADVICE}')

@@ -184,7 +184,7 @@ async def _read_story(call: Call, topic: str, query: StoryLookup) -> tuple[int, 
 
     async def read(partition: int, count: int) -> tuple[int, m.StoryReply]:
         request = m.GetStory(0, topic, partition, raw_id, count, query.offset, query.group)
-        return partition, request.check(await call.retry(call.session.on_leader, request))
+        return partition, await call.retry(call.session.on_leader, request)
 
     if place := place_of(query.partition, query.offset):
         partition, reply = await read(place[0], 0)
