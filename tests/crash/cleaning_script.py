@@ -68,7 +68,7 @@ class CleaningScript:
         )
         self._disk.mkdir(DATA.partitions)
         loop = CommitLoop(env, DiskCounters())
-        loop.use(replayed(self._disk).create(LOG), lambda: True)
+        loop.use(replayed(self._disk).create(LOG))
         plan = OpenPartition(
             env=env,
             loop=loop,

@@ -185,7 +185,9 @@ class PartitionScript:
         self._disk.mkdir(DATA.partitions)
         loop = CommitLoop(env, DiskCounters())
         is_journaled = self._rng.random() < 0.8
-        loop.use(replayed(self._disk).create(LOG), lambda: is_journaled)
+        keeper = replayed(self._disk)
+        if is_journaled:
+            loop.use(keeper.create(LOG))
         plan = OpenPartition(
             env=env,
             loop=loop,

@@ -65,6 +65,7 @@ from chronosdb.raft.machine.encoding import decode, encode
 from chronosdb.raft.machine.features import (
     LATEST_LEVEL,
     LEVEL_SETTING,
+    OLDEST_LEVEL,
     FeatureLevel,
     required_level,
 )
@@ -111,6 +112,7 @@ __all__ = [
     "KEY_CONTROLS",
     "LATEST_LEVEL",
     "LEVEL_SETTING",
+    "OLDEST_LEVEL",
     "NO_LEADER",
     "RESTORE_PAUSED_SETTING",
     "RESTORE_REASON",

@@ -242,7 +242,7 @@ async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock)
         )
         journal.reserve()
         loop = CommitLoop(node.environment(), DiskCounters())
-        loop.use(journal, lambda: True)
+        loop.use(journal)
         nursery.start_soon(loop.run)
         loop.writers.soon(loop.ask_for_journal)
         await node.wait(1)
@@ -268,7 +268,7 @@ async def test_a_failed_commit_releases_its_logs(clock):
         )
         journal.reserve()
         loop = CommitLoop(node.environment(), DiskCounters())
-        loop.use(journal, lambda: True)
+        loop.use(journal)
 
         async def run():
             with pytest.RaisesGroup(LogFailed):

@@ -126,7 +126,8 @@ class ReplicaLife(Life):
             self.keeper = JournalKeeper(self._host.disk, DATA, self._watermarks)
             self.keeper.replay(lambda logs, _why: self._fences.mark_incomplete(*logs))
             self.journal = self.keeper.create(self._host.world.log_options)
-            self.loop.use(self.journal, lambda: self._host.world.journaled)
+            if self._host.world.journaled:
+                self.loop.use(self.journal)
             listeners = await self.network.listen(self._host.name, 1)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.loop.run)

@@ -10,7 +10,6 @@ import msgspec
 import trio
 
 from chronosdb.node.api.backend import Administration
-from chronosdb.node.app.journaling import start_journal
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.replicated_partitions import ReplicatedPartitions, assignment_of
 from chronosdb.node.configuration.config import Config
@@ -48,6 +47,7 @@ from chronosdb.node.integrity.monitor import QuarantineMonitor
 from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.metadata.founding import Founding
 from chronosdb.node.metadata.metadata import Cluster, Metadata
+from chronosdb.node.metadata.migration import ClusterMigration, unmarked_starts
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.cluster_metrics import count_replicas, node_metrics, replica_metrics
 from chronosdb.node.monitoring.metric import Metric
@@ -118,7 +118,7 @@ class ClusterMode:
         self._finalizer = Finalizer(env, config, metadata, cluster)
         keeper = JournalKeeper(env.disk, data_dir, watermarks)
         keeper.replay(partial(_note_loss, fences))
-        start_journal(keeper, opener, self._finalizer)
+        opener.loop.use(keeper.create(opener.defaults.log))
         self.controller = Controller(env, me, metadata, calls, options)
         self.heartbeats = HeartbeatSender(
             env, me, peers, self.controller, metadata=metadata, calls=calls, options=options
@@ -263,15 +263,22 @@ class ClusterMode:
             self._nursery = nursery
             if not self.is_standalone:  # Its workers wait only for each other.
                 nursery.start_soon(self._follow_majority)
-            with trio.CancelScope() as waiting:
-                nursery.start_soon(self._explain_waiting, waiting)
-                await nursery.start(self.metadata.run)
-            waiting.cancel()
+            await self._start_metadata(nursery)
             nursery.start_soon(self.controller.run)
             nursery.start_soon(self._finalizer.run)
             nursery.start_soon(self._proposer.run)
             await nursery.start(self.replica_manager.run)
             task_status.started()
+
+    async def _start_metadata(self, nursery: trio.Nursery) -> None:
+        """Start Raft, and wait until it has a majority and a feature level that this node serves."""
+        migration = ClusterMigration(self.metadata, self._finalizer, self._cluster.peers)
+        async with trio.open_nursery() as waiting:
+            waiting.start_soon(self._explain_waiting)
+            waiting.start_soon(migration.refuse_old_cluster)
+            await nursery.start(self.metadata.run)
+            waiting.cancel_scope.cancel()
+        await migration.run(single_program=self._cluster.of_workers)
 
     async def register_incarnation(self, address: str) -> None:
         """Record in the metadata that this node has started a new process (an incarnation).
@@ -456,15 +463,13 @@ class ClusterMode:
         voters = self.metadata.voters
         return 2 * sum(map(counts, voters)) > len(voters)
 
-    async def _explain_waiting(self, scope: trio.CancelScope) -> None:
+    async def _explain_waiting(self) -> None:
         """Periodically log why startup is still waiting."""
-        while not scope.cancel_called:
-            with trio.move_on_after(_EXPLAIN_S):
-                await trio.sleep_forever()
-            if not scope.cancel_called:
-                logger.warning(
-                    "waiting for a majority of the cluster's voters: %s", self._waiting_reason()
-                )
+        while True:
+            await trio.sleep(_EXPLAIN_S)
+            logger.warning(
+                "waiting for a majority of the cluster's voters: %s", self._waiting_reason()
+            )
 
     def _waiting_reason(self) -> str:
         """Describe the likely reason why this node has not joined a majority."""
@@ -547,7 +552,10 @@ def _rollback_guard(
     env: Environment, data_dir: DataDir, watermarks: Watermarks, fences: Fences
 ) -> RollbackGuard:
     file_identity = env.disk.file_identity(bootstrap_record_path(data_dir))
-    return RollbackGuard(env, watermarks, fences, file_identity)
+    guard = RollbackGuard(env, watermarks, fences, file_identity)
+    if not fences.topics and (starts := unmarked_starts(env, data_dir)):
+        guard.mark_incarnation(starts)
+    return guard
 
 
 def _note_loss(fences: Fences, logs: Collection[str], why: str) -> None:

@@ -6,7 +6,6 @@ from functools import partial
 import trio
 
 from chronosdb.node.api.backend import Administration
-from chronosdb.node.app.journaling import start_journal
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.standalone_partitions import StandalonePartitions
 from chronosdb.node.configuration.config import Config
@@ -19,6 +18,7 @@ from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.integrity.monitor import QuarantineMonitor
 from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.metadata.migration import migrate_standalone
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.peers.fanout import Fanout
@@ -58,7 +58,7 @@ class StandaloneMode:
             env, directory, opener, self.metadata, self.partition_manager, self._log_sizes
         )
         self._finalizer = Finalizer(env, config, self.metadata)
-        start_journal(guard.keeper, opener, self._finalizer)
+        opener.loop.use(guard.keeper.create(opener.defaults.log))
 
     @property
     def peers(self) -> None:
@@ -82,7 +82,7 @@ class StandaloneMode:
         await self.metadata.run(task_status)
 
     async def register_incarnation(self, address: str) -> None:
-        await self._finalizer.finalize_at_start(single_program=True)
+        await migrate_standalone(self._finalizer)
         known = self.metadata.view.nodes.get(self._node_id)
         # A counter, because a timestamp could decrease after a clock step.
         incarnation = 1 if known is None else known.incarnation + 1

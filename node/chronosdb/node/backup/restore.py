@@ -33,7 +33,7 @@ from chronosdb.raft import (
     RESTORE_PAUSED_SETTING,
     RESTORE_REASON,
     ClusterView,
-    FeatureLevel,
+    OLDEST_LEVEL,
     NodeInfo,
     NodeState,
     SortedMap,
@@ -106,8 +106,8 @@ def restore_backup(
         data_dir = DataDir(config.data_dir)
         env.disk.mkdir(data_dir.raft)
         identity, _ = bootstrap(env, data_dir, config)
-        level = max(original.feature_level, FeatureLevel.V5 if paused else 0)
-        pin_level(env, data_dir, identity, level)
+        # The first start raises the level in the metadata, as for any new cluster.
+        pin_level(env, data_dir, identity, max(original.feature_level, OLDEST_LEVEL))
         view = _placed(original, manifest, config, identity.node_id)
         if paused:
             view = _paused(view, manifest)
@@ -170,7 +170,7 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     topics = view.topics
     if config.in_cluster or view.voters:
         topics = {
-            name: _fitted(topic, config, view.feature_level) for name, topic in topics.items()
+            name: _fitted(topic, config) for name, topic in topics.items()
         }
     return reassign(
         replace(view, topics=topics),
@@ -180,7 +180,7 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     )
 
 
-def _fitted(topic: TopicInfo, config: Config, level: int) -> TopicInfo:
+def _fitted(topic: TopicInfo, config: Config) -> TopicInfo:
     """Return the topic with its replication settings adapted to the restore's destination.
 
     In a cluster, these settings are capped at the number of nodes. On a standalone node, they are
@@ -193,7 +193,7 @@ def _fitted(topic: TopicInfo, config: Config, level: int) -> TopicInfo:
         else:
             del settings[key]
     former = topic.former_settings
-    if settings != topic.settings and level >= FeatureLevel.V1:
+    if settings != topic.settings:
         former = (*former, topic.settings)  # `create_topic` keeps accepting them.
     return replace(topic, settings=settings, former_settings=former)
 

@@ -7,6 +7,7 @@ interrupted between the phases, any node that has pinned the level resumes it.
 """
 
 import logging
+from collections.abc import Iterable
 from typing import Final
 
 import trio
@@ -17,7 +18,7 @@ from chronosdb.node.datadir.instance import new_instance
 from chronosdb.node.metadata.metadata import Cluster, Metadata
 from chronosdb.node.peers.rpc import RpcFailed
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FORKED_MS_SETTING, LEVEL_SETTING, FeatureLevel, PutClusterSettings
+from chronosdb.raft import FORKED_MS_SETTING, LEVEL_SETTING, OLDEST_LEVEL, PutClusterSettings
 from chronosdb.wal import DataDir, DiskFull
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 from chronosdb.wire.messages import NodeLevel, UpgradeStatus
@@ -49,7 +50,7 @@ class Finalizer:
         #: Since when every node has supported the new level, by the monotonic clock.
         self._upgraded_since_s: float | None = None
         if cluster is not None:
-            cluster.peers.require_level(identity.pinned_level)
+            cluster.peers.require_level(max(OLDEST_LEVEL, identity.pinned_level))
             cluster.calls.serve(_PIN_METHOD, self._serve_pin)
 
     @property
@@ -62,6 +63,11 @@ class Finalizer:
         """The feature level that a version must support to open this node's data directory."""
         return self._identity.pinned_level
 
+    @property
+    def is_new(self) -> bool:
+        """Whether no node has served yet, since the cluster was founded or restored."""
+        return not any(node.incarnation for node in self._metadata.view.nodes.values())
+
     def status(self) -> UpgradeStatus:
         """Describe the progress of the upgrade."""
         return UpgradeStatus(
@@ -72,22 +78,22 @@ class Finalizer:
         """Raise the feature level during startup, if there is no rolling upgrade to wait for.
 
         That is the case in a new cluster, and if all nodes restart together (`single_program`): a
-        standalone node, or the worker processes of one machine. From level 4 on, a cluster that has
-        no instance id gets one.
+        standalone node, or the worker processes of one machine. A cluster that has no instance id
+        gets one.
 
         Raises:
             ChronosError: the metadata did not commit the level.
         """
-        wanted = self._is_new() or (single_program and self._delay_ms > 0)
+        wanted = self.is_new or (single_program and self._delay_ms > 0)
         mixed = any(node.level not in {None, self._supported} for node in self._nodes())
         if wanted and not mixed and self.level < self._supported:
             try:
-                await self._pin(self._supported)
+                await self.pin(self._supported)
             except Overloaded as error:
                 logger.warning("the upgrade is not finalized: %s", error)
             else:
                 await self._commit(self._supported)
-        if self.level >= FeatureLevel.V4 and not self._metadata.view.instance:
+        if self.level >= OLDEST_LEVEL and not self._metadata.view.instance:
             await self._commit(self.level)
 
     async def finalize(self) -> None:
@@ -103,12 +109,16 @@ class Finalizer:
             return
         if blockers := self._blockers():
             raise Conflict(f"cannot finalize the upgrade: {'; '.join(blockers)}")
-        await self._pin(self._supported)
-        for node in self._nodes():
-            if node.name != self._identity.node_id:
-                await self._pin_peer(node.name)
-        await self._commit(self._supported)
+        others = [node.name for node in self._nodes() if node.name != self._identity.node_id]
+        await self.raise_level(self._supported, peers=others)
         await self._metadata.propagate()
+
+    async def raise_level(self, level: int, *, peers: Iterable[str]) -> None:
+        """Pin a level on this node and its `peers`, and then commit it. Raises ChronosError."""
+        await self.pin(level)
+        for peer in peers:
+            await self._pin_peer(peer, level)
+        await self._commit(level)
 
     async def run(self) -> None:
         """Finalize a rolling upgrade in the background, once that is allowed.
@@ -118,7 +128,7 @@ class Finalizer:
         while True:
             changed = self._metadata.changed
             try:
-                await self._pin(self.level)
+                await self.pin(self.level)
                 if self.level >= self._supported:
                     return
                 self._note_upgrades()
@@ -168,23 +178,20 @@ class Finalizer:
         waited = 0 < self._delay_ms <= (now_s - self._upgraded_since_s) * 1000
         return interrupted or (waited and self._metadata.is_leader)
 
-    def _is_new(self) -> bool:
-        """Return whether no node has served yet, since the cluster was founded or restored."""
-        return not any(node.incarnation for node in self._metadata.view.nodes.values())
-
     async def _commit(self, level: int) -> None:
         view = self._metadata.view
         settings = {**view.settings, LEVEL_SETTING: int(level)}
-        if level >= FeatureLevel.V4 and not view.instance:
-            # A backup from below level 4 carries no mark, but only a restored cluster begins with topics.
-            is_forked = view.is_forked or (self._is_new() and bool(view.topics))
+        if not view.instance:
+            # An old backup carries no mark, but only a restored cluster begins with topics.
+            is_forked = view.is_forked or (self.is_new and bool(view.topics))
             settings |= new_instance(self._env.random, is_forked=is_forked)
-            if is_forked and level >= FeatureLevel.V5:
+            if is_forked:
                 settings[FORKED_MS_SETTING] = self._env.clock.now_ms()
         await self._metadata.submit(PutClusterSettings(settings))
         logger.info("the feature level is now %d", self.level)
 
-    async def _pin(self, level: int) -> None:
+    async def pin(self, level: int) -> None:
+        """Record a level in the data directory, unless it has a higher one. Raises Overloaded."""
         async with self._pinning:
             if level > self._identity.pinned_level:
                 await self._write_pin(level)
@@ -204,12 +211,12 @@ class Finalizer:
         if self._cluster is not None:
             self._cluster.peers.require_level(level)
 
-    async def _pin_peer(self, node: str) -> None:
+    async def _pin_peer(self, node: str, level: int) -> None:
         assert self._cluster is not None
         try:
             with trio.fail_after(_PIN_TIMEOUT_S):
                 error = await self._cluster.calls.request(
-                    node, _PIN_METHOD, bytes([self._supported])
+                    node, _PIN_METHOD, bytes([level])
                 )
         except RpcFailed, trio.TooSlowError:
             raise Timeout(f"node {node} did not confirm the new feature level; try again") from None
@@ -225,7 +232,7 @@ class Finalizer:
         if len(body) != 1 or body[0] > self._supported:
             return f"node {self._identity.node_id} supports only level {self._supported}".encode()
         try:
-            await self._pin(body[0])
+            await self.pin(body[0])
         except Overloaded as error:
             return error.message.encode()
         return b""

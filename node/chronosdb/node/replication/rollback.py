@@ -109,15 +109,17 @@ class RollbackGuard:
         """
         assert self._replica is not None
         last = self._incarnation.value
-        view = self._replica.view
-        # Every node has run a version that keeps watermarks before a cluster reaches this level.
-        is_upgraded = view.feature_level >= FeatureLevel.V1 and len(view.voters) > 1
-        if not last and (self._fences.topics or (is_upgraded and incarnation > 1)):
+        has_peers = len(self._replica.view.voters) > 1
+        if not last and (self._fences.topics or (has_peers and incarnation > 1)):
             self._suspect(f"{self._watermarks.path} is missing")
         elif 0 < last < incarnation - 1:
             self._suspect(f"it remembers start {last}, but the cluster saw start {incarnation - 1}")
         elif last and self._watermarks.log_ids and not self._fences.exists:
             self._suspect("its fences file was lost")
+        self.mark_incarnation(incarnation)
+
+    def mark_incarnation(self, incarnation: int) -> None:
+        """Record durably how often this node has started."""
         self._incarnation.set(incarnation)
         self._watermarks.sync()
 

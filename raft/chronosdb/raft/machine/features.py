@@ -43,6 +43,8 @@ class FeatureLevel(IntEnum):
 
 #: The highest level that this version supports.
 LATEST_LEVEL: Final = max(FeatureLevel)
+#: The previous release's. No partition opens below it, and no peer that supports less may connect.
+OLDEST_LEVEL: Final = FeatureLevel.V9
 #: The cluster setting that stores the level. Every version can read it.
 LEVEL_SETTING: Final = "feature_level"
 

@@ -64,7 +64,7 @@ class CommitLoop:
         self.lateness = Lateness()
         self._writer = JournalWriter(env, counters, self._wake)
         self._journal: Journal | None = None
-        self._is_allowed: Callable[[], bool] = lambda: False
+        self._is_stopping = False
         #: Why the journal takes no entries in this turn; None if it does.
         self._closed: Bypass | None = Bypass.JOURNAL_OFF
         #: Whether a writer has asked for the journal since the last `_prepare`. An idle node thus
@@ -95,10 +95,9 @@ class CommitLoop:
         self._running_low: dict[Log, LogLock] = {}
         self._has_low_log = Signal()
 
-    def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
-        """Commit through `journal` whenever `is_allowed` returns True."""
+    def use(self, journal: Journal) -> None:
+        """Commit through `journal` from now on."""
         self._journal = journal
-        self._is_allowed = is_allowed
 
     def ask_for_journal(self) -> Journal | Bypass:
         """Return the journal, or the reason why it takes no entries in this turn.
@@ -167,7 +166,7 @@ class CommitLoop:
 
     async def close(self) -> None:
         """Stop using the journal, sync its logs and delete it."""
-        self._is_allowed = lambda: False
+        self._is_stopping = True
         self._closed = Bypass.JOURNAL_OFF
         async with self._trimming:
             await self._clear()
@@ -264,7 +263,7 @@ class CommitLoop:
         if (
             journal is None
             or self._is_low_on_space
-            or not (self._closed is None or self._is_allowed())
+            or self._is_stopping
         ):
             return
         nbytes = journal.nbytes

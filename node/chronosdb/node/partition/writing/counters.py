@@ -73,7 +73,7 @@ class Bypass(StrEnum):
 
     #: The node syncs periodically, and keeps no journal.
     PERIODIC = "periodic"
-    #: The feature level is below 2, or the node is starting or stopping.
+    #: The node is starting or stopping.
     JOURNAL_OFF = "journal_off"
     #: The journal was deleted to free disk space.
     LOW_ON_SPACE = "low_on_space"
