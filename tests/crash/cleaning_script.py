@@ -22,7 +22,7 @@ from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import LATEST_LEVEL, PastSplit
+from chronosdb.raft import PastSplit
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.threads import InlineThreads
@@ -79,9 +79,7 @@ class CleaningScript:
             log_options=LOG,
             options=replace(COMMIT, dedup_window_ms=_DAY_MS),
             on_dead_letters=lambda _partition, _letters: None,
-            context=lambda identity: replace(
-                bare_context(identity), ancestry=self._ancestry, feature_level=lambda: LATEST_LEVEL
-            ),
+            context=lambda identity: replace(bare_context(identity), ancestry=self._ancestry),
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(loop.run)

@@ -5,7 +5,7 @@ publish must survive any power cut, whichever recent state of the view store sur
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from random import Random
 from typing import Final, final
 
@@ -29,7 +29,6 @@ from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.proposals import Placement, SettleProposal
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import LATEST_LEVEL, FeatureLevel
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk, PowerCut
 from chronosdb.testing.threads import InlineThreads
@@ -141,8 +140,7 @@ class PartitionScript:
                 await self._one_life(epoch)
 
     async def _one_life(self, epoch: int) -> None:
-        # Most runs are upgraded between two lives, which converts the stored timers.
-        loop, partition = self._open(LATEST_LEVEL if epoch > self._seed % 3 else FeatureLevel.BASE)
+        loop, partition = self._open()
         orderly = self._rng.random() < 0.4
         began = trio.Event()
         partition.begin_epoch("n1", epoch, lambda _: began.set())
@@ -178,7 +176,7 @@ class PartitionScript:
             if self._rng.random() < 0.7:
                 await trio.sleep(self._rng.choice((0.001, 0.03, 0.2, 1.5)))
 
-    def _open(self, level: int) -> tuple[CommitLoop, Partition]:
+    def _open(self) -> tuple[CommitLoop, Partition]:
         env = Environment(
             clock=self._clock, disk=self._disk, threads=self._threads, random=self._rng
         )
@@ -199,7 +197,7 @@ class PartitionScript:
             options=COMMIT,
             retention=self._retention,
             on_dead_letters=lambda _partition, _letters: None,
-            context=lambda identity: replace(bare_context(identity), feature_level=lambda: level),
+            context=bare_context,
         )
         partition = plan.serve(plan.open_replica(None), None, may_send=lambda: True)
         log = partition.history().log

@@ -5,13 +5,11 @@ from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.repeat_log import RepeatLog
-from chronosdb.raft import FeatureLevel
 
 
 def bare_context(_identity):
     return PartitionContext(
         ancestry=Ancestry(),
-        feature_level=lambda: FeatureLevel.BASE,
         created_ms=0,
         fork=Fork(),
         grace_rules=GraceRules(),

@@ -26,7 +26,7 @@ MEMBER_CHARS_MAX = 128
 OWNERS_BYTES_TOTAL_MAX = 64 * 1024 * 1024
 DIRECTORY_ID_CHARS_MAX = 32
 SCHEDULES_MAX = 200_000
-#: The limit below feature level 2.
+#: The limit that an old journal replays with; see `machine/former_levels.py`.
 SCHEDULES_MAX_V1 = 10_000
 #: An event id (schedule name, generation and time) must fit 128 bytes.
 SCHEDULE_NAME_CHARS_MAX = 80
@@ -42,7 +42,7 @@ ACCOUNTS_MAX = 10_000
 ACCOUNT_BYTES_TOTAL_MAX = 16 * 1024 * 1024
 #: Even an idle webhook has a sender, which waits on each leader of its topic.
 WEBHOOKS_MAX = 250
-#: Only a record with its own headers, which needs feature level 3, can exceed 4 KiB.
+#: Only a record with its own headers can exceed 4 KiB.
 WEBHOOK_BYTES_MAX = 16 * 1024
 CLIENT_ID_CHARS_MAX = 128
 

@@ -27,8 +27,8 @@ _INDEX_GAP: Final = 1_000_000_000
 def encode_view(view: ClusterView) -> bytes:
     """Encode the metadata for a backup: a snapshot without webhooks' keys. Safe in any thread.
 
-    The times of splits are left out too, because `chronos backup create` of 0.6.0 cannot read them.
-    They matter only for connections from before a split, and a restored cluster has none.
+    The times of splits are left out too. They matter only for connections from before a split, and
+    a restored cluster has none.
     """
     topics = {name: replace(topic, split_ms=0) for name, topic in view.topics.items()}
     webhooks = {name: WebhookRecord(one.definition) for name, one in view.webhooks.items()}

@@ -15,14 +15,12 @@ from chronosdb.client import (
 )
 from chronosdb.node.api import restoring
 from chronosdb.node.replay import cancel_scan
-from chronosdb.raft import FeatureLevel
 from tests.node.api.support import FAR_MS, pending, publish, topic
 from tests.node.partition.support import DAY_MS, NODE, SHORT, first_offset
-from tests.support.feature_levels import install
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
-from tests.support.in_process import START_MS, broker
+from tests.support.in_process import START_MS
 from tests.support.soak import soak
 
 running = fixture_of(topic)
@@ -215,20 +213,6 @@ async def test_a_replay_follows_new_cancels(db):
         await db.cancel("t", name)
         assert (await anext(replay)).message_id == name
     await replay.aclose()
-
-
-async def test_a_node_of_the_previous_release_refuses_clearly(autojump_clock):
-    async with broker(autojump_clock, start=False) as node:
-        install(node, FeatureLevel.V2)
-        await node.start()
-        async with node.library() as db:
-            await db.create_topic("t")
-            with pytest.raises(Conflict, match="feature level 3"):
-                await db.restore_cancelled("t")
-            with pytest.raises(Conflict, match="feature level 3"):
-                await anext(db.replay("t", by="cancelled"))
-            with pytest.raises(Conflict, match="feature level 3"):
-                await db.update_topic("t", protected=True)
 
 
 @pytest.mark.long

@@ -14,7 +14,6 @@ from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.limits import MAX_KEY_BYTES, MAX_TIME_MS
-from tests.support.feature_levels import mixed
 from tests.support.in_process import START_MS, broker, topic_broker
 from tests.support.raw_client import event
 
@@ -91,19 +90,6 @@ async def test_a_forwarded_publish_can_be_retried_after_a_failover(nodes):
     await trio.sleep(1)
     result = await session.publish("t", 0, batch("a", "b"))
     assert result == PublishResult([0, 1], [True, False], ["pending", None], {0: ANY})
-
-
-@pytest.mark.long
-async def test_only_changes_are_forwarded_before_the_upgrade_is_finalized(autojump_clock):
-    async with mixed(autojump_clock, old=["n2"]) as nodes:
-        leader = (await nodes.topic()).leaders[0]
-        session = session_not_on(nodes, leader)
-        with pytest.raises(Conflict, match="feature level 1"):
-            await session.publish("t", 0, batch("a"))
-        with pytest.raises(Conflict, match="feature level 1"):
-            await session.get("t", 0, b"a")
-        await session_on(nodes[leader]).publish("t", 0, batch("a"))
-        assert await session.cancel("t", 0, b"a") == "cancelled"
 
 
 async def test_arguments_are_checked_against_the_protocol_bounds(node):

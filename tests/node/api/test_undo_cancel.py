@@ -7,8 +7,7 @@ from chronosdb.client import CancelPeriod, InvalidArgument, RestoreResult, prepa
 from chronosdb.testing.threads import InlineThreads
 from tests.node.api.support import FAR_MS, pending, publish, topic
 from tests.support import http_api
-from tests.support.feature_levels import install
-from tests.support.in_process import START_MS, broker
+from tests.support.in_process import START_MS
 
 
 async def cancel_all(db, **options):
@@ -57,17 +56,6 @@ async def test_a_retry_of_a_cancel_by_key_is_no_second_cancel(clock):
             await db.cancel_where("t", key="ann", period=period)
         await db.restore_cancelled("t", cancel_id=period.cancel_id)
         assert await pending(db) == ["b"]
-
-
-async def test_a_cancel_without_an_id_does_not_restore_everything(clock):
-    async with broker(clock, start=False) as node:
-        install(node, 3)
-        await node.start()
-        async with node.library() as db:
-            await db.create_topic("t")
-            await publish(db, "a")
-            with pytest.raises(InvalidArgument, match="restore by its period"):
-                await db.restore_cancelled("t", cancel_id=await cancel_all(db))
 
 
 @pytest.mark.long

@@ -10,7 +10,6 @@ from chronosdb.node.health.clock_steps import clock_metrics
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing.machine import DATA_DIR
 from tests.node.partition.support import DAY_MS, HOUR_MS
-from tests.support.feature_levels import install
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
@@ -251,21 +250,6 @@ async def test_the_story_of_an_event_that_fired_early_is_found(clock):
         async with wrong(DAY_MS, node):
             pass
         assert (await db.story("t", "a")).fired_ts > START_MS + DAY_MS
-
-
-async def test_below_level_4_nothing_expires_and_no_new_record_is_written(clock):
-    async with broker(clock, start=False) as node:
-        install(node, 3)
-        await node.start()
-        async with node.library() as db:
-            await db.create_topic("t")
-            await publish(db, "a", expires_after="1h")
-            async with wrong(DAY_MS, node):
-                await publish(db, "b")
-            async with db.consume("t", group="g") as events:
-                assert sorted(await received(events)) == ["a", "b"]
-        await node.stop()
-        assert Kind.CLOCK not in {record.kind for record in open_log(node.disk).scan()}
 
 
 async def test_a_correction_at_a_start_belongs_to_the_new_epoch(clock):

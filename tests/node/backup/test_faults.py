@@ -2,13 +2,11 @@
 
 import errno
 from contextlib import suppress
-from dataclasses import replace
 from itertools import count
 from random import Random
 
 import pytest
 
-from chronosdb.client import Conflict
 from chronosdb.node.backup import create
 from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.verify import verify_backups
@@ -102,16 +100,6 @@ async def test_a_backup_that_does_not_fit_gives_its_space_back(autojump_clock):
         with pytest.raises(DiskFull):
             await vault.create(db)
         assert files(vault.disk) == before
-
-
-async def test_a_node_of_an_older_version_is_named_as_the_reason(autojump_clock):
-    async with broker(autojump_clock, start=False) as node:
-        old = replace(node.environment(), supported_level=0)
-        node.environment = lambda: old
-        await node.start()
-        async with node.library() as db:
-            with pytest.raises(Conflict, match="upgrade"):
-                await Vault().create(db)
 
 
 async def test_an_interrupted_backup_resumes(autojump_clock, monkeypatch):

@@ -7,12 +7,13 @@ import trio
 
 from chronosdb.client import ChronosError
 from chronosdb.node.backup.recover import plan_recovery, recover
+from chronosdb.node.backup.repository import Repository
 from chronosdb.raft.offline import decode_view, encode_view
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.memory_disk import MemoryDisk
 from tests.node.backup.support import Vault, restore, source
 from tests.support.data_loss import accept_loss, corrupt_commit_journal
-from tests.support.feature_levels import install
+from tests.support.feature_levels import aged
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
@@ -64,16 +65,16 @@ async def test_a_consumer_settles_nothing_that_it_held_before_a_restore(clock, h
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("level", [3, 4])
-async def test_each_restore_of_a_backup_voids_earlier_receipts(clock, level):
-    async with broker(clock, start=False) as node:
-        install(node, level)
-        await node.start()
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_each_restore_of_a_backup_voids_earlier_receipts(clock, monkeypatch, is_old):
+    if is_old:  # It names no instance.
+        read = Repository.metadata
+        monkeypatch.setattr(Repository, "metadata", lambda *given: aged(read(*given), 0))
+    async with broker(clock) as node:
         async with node.library() as db:
             await db.create_topic("t")
             await db.create_group("t", "g", mode="shared")
             await (vault := Vault()).create(db)
-        install(node, 4)
         receipts = [await receipt_of_new_event(node)]
         for _ in range(2):
             await restore(node, vault)

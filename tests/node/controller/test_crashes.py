@@ -1,7 +1,6 @@
 """A crash is acted on at once, and a node that only looks crashed does no harm (I9, I16)."""
 
 from contextlib import asynccontextmanager
-from dataclasses import replace
 
 import pytest
 import trio
@@ -16,7 +15,7 @@ from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded
 from tests.support.http_api import Api, publish
-from tests.support.in_cluster import cluster, unstarted_cluster
+from tests.support.in_cluster import cluster
 from tests.support.kafka import RawKafka, kafka_cluster, record
 from tests.support.raw_client import event
 from tests.support.sick_disks import sick_disks
@@ -304,19 +303,6 @@ async def test_one_workers_report_of_an_exit_is_enough(nodes, db, is_controller)
     await leader.crash()
     others[1].mode.peers.note_exit(leader.name)
     assert await successor(nodes, leader, others) in others
-
-
-@pytest.mark.usefixtures("autojump_clock")
-async def test_a_cluster_with_older_nodes_waits_for_the_timeout():
-    async with unstarted_cluster() as nodes:
-        old = nodes["n3"]
-        old.environment = lambda: replace(type(old).environment(old), supported_level=8)
-        await nodes.start()
-        leader, (other, _) = await leader_of_t(nodes)
-        await leader.kill()
-        await trio.sleep(1)
-        assert other.view.topics["t"].leaders[0] == leader.name
-        await nodes.wait_for_leaders()
 
 
 def heartbeat(**findings):

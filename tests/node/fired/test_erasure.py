@@ -21,16 +21,13 @@ from chronosdb.node.broker.router import Router
 from chronosdb.node.fired import erasure
 from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing import blanking, remover
-from chronosdb.node.partition.stored import records
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import ReportRemoval
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import source
 from tests.node.fired.support import CANARY, finished, holders
 from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT, first_offset
 from tests.node.scrub.support import SCRUB, segments
-from tests.support.feature_levels import install, roll
 from tests.support.http_api import Api, everywhere
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
@@ -519,28 +516,6 @@ async def test_an_erasure_keeps_the_other_keys_in_a_saved_tail(autojump_clock):
         assert not holders(old)
         [path] = holders(old, data=b"a rarity")
         assert ".tail-" in path
-
-
-async def test_before_an_upgrade_is_finalized_only_older_records_are_written(autojump_clock):
-    async with broker(autojump_clock, start=False, finalize_upgrade_after_ms=0, **SOON) as node:
-        install(node, FeatureLevel.V2)
-        await node.start()
-        await roll({"only": node}, "only")
-        async with node.library() as db:
-            await fill(db)
-            async with db.consume("t", group="g") as events:
-                await (await anext(events)).nack("1h", CANARY.decode())
-            async with db.transaction() as tx:
-                tx.publish("t", CANARY, key="gone")
-            with pytest.raises(Conflict, match="stopping retries"):
-                await db.cancel("t", "gone-now", retries=True)
-            await db.erase("t", key="gone")
-            await finished(db)
-        assert not holders(node)
-        logs = [one.history().log for one in node.node.mode.partition_manager.open_partitions()]
-        parts = [part for log in logs for part in records.flatten(log.scan())]
-        found = [records.read_erasure(part) for part in parts if part.kind == records.Kind.ERASE]
-        assert [(len(one.failures), one.waiting) for one in found] == [(1, False), (0, False)]
 
 
 async def test_an_erasure_during_the_removal_of_another_is_removed_too(autojump_clock, monkeypatch):

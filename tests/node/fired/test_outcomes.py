@@ -5,7 +5,7 @@ from array import array
 import pytest
 import trio
 
-from chronosdb.client import AuthError, Conflict, ErrorTrace, InvalidArgument, Worker
+from chronosdb.client import AuthError, ErrorTrace, InvalidArgument, Worker
 from chronosdb.client.consuming import reports
 from chronosdb.node.fired import outcomes
 from chronosdb.node.fired import reports as node_reports
@@ -27,7 +27,6 @@ from tests.node.fired.support import (
 )
 from tests.node.groups.running_jobs import Line, crash
 from tests.node.partition.support import KB, NODE, SHORT, SMALL, days, fill_up, restart_and_wait
-from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.http_api import Api
 from tests.support.in_process import topic_broker
 from tests.support.partition_log import open_log
@@ -512,25 +511,6 @@ async def test_a_report_that_acks_is_never_dropped_for_its_size(db, monkeypatch)
         for event in await anext(events.batches()):
             event.report("failed")
     assert [(await outcome(db, name)).status for name in "ab"] == ["failed"] * 2
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("leads", "failures"), [("n1", 1), ("n3", 0)])
-async def test_before_the_upgrade_is_finalized_a_report_still_acks(autojump_clock, leads, failures):
-    async with mixed(autojump_clock, NAMES, level=7) as nodes:
-        await trio.sleep(2)
-        await roll(nodes, "n1")
-        await trio.sleep(5)
-        await nodes.topic(partitions=1)
-        async with nodes.library() as db:
-            await db.cluster.transfer(leads, topic="t")
-            await trio.sleep(5)
-            now = await fail_one(db)
-            assert now.state == "acked"
-            assert now.ended_as is None
-            assert len(now.failures) == failures
-            with pytest.raises(Conflict, match="feature level 8"):
-                await db.update_group("t", "g", history=True)
 
 
 async def test_a_large_story_keeps_the_newest_tracebacks_and_all_reasons(db, monkeypatch):

@@ -13,7 +13,6 @@ from tests.node.backup.support import source
 from tests.node.fired.reporting import MOVES, STAYS, leader, start_acked, told
 from tests.node.fired.support import CANARY, consume, finished, holders, outcome, queue_up
 from tests.node.partition.support import KB, NODE, SHORT, SMALL, days, fill_up, restart_and_wait
-from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.in_process import topic_broker
 from tests.support.kafka import kafka_broker
 from tests.support.partition_log import open_log
@@ -211,23 +210,6 @@ async def test_a_failover_keeps_results_and_gets_progress_again(nodes):
             assert (await outcome(db, "b")).progress == {"done": 3}
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("leads", ["n1", "n3"])
-async def test_before_the_upgrade_is_finalized_a_result_fails_its_job(autojump_clock, leads):
-    async with mixed(autojump_clock, NAMES, level=8) as nodes:
-        await trio.sleep(2)
-        await roll(nodes, "n1")
-        await trio.sleep(5)
-        await nodes.topic(partitions=1)
-        async with nodes.library() as db:
-            await db.cluster.transfer(leads, topic="t")
-            await trio.sleep(5)
-            await finish_one(db, 1)
-            now = await outcome(db)
-    assert now.ended_as == "failed"
-    assert "feature level 9" in now.failures[0].reason
-
-
 @pytest.mark.parametrize("is_early", [False, True])
 async def test_progress_is_shown_while_its_job_runs_and_writes_nothing(node, db, is_early):
     await queue_up(db, "a")
@@ -343,29 +325,6 @@ async def test_progress_that_finds_no_memory_is_logged_and_its_job_ends(db, monk
         await succeed(event, 2)
     assert (await outcome(db)).result == 2
     assert "stories lack the progress of jobs" in caplog.text
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("ending", "stored"),
-    [("terminated", "failed"), ("expired", "failed"), ("ignored", "succeeded")],
-)
-async def test_before_the_upgrade_is_finalized_a_new_ending_has_its_old_name(
-    autojump_clock, ending, stored
-):
-    async with mixed(autojump_clock, NAMES, level=8) as nodes:
-        await trio.sleep(2)
-        await roll(nodes, "n1")
-        await trio.sleep(5)
-        await nodes.topic(partitions=1)
-        async with nodes.library() as db:
-            await db.cluster.transfer("n1", topic="t")
-            await trio.sleep(5)
-            await queue_up(db, "a")
-            async with consume(db) as events:
-                (await anext(events)).report(ending)
-            await trio.sleep(1)
-            assert (await outcome(db)).ended_as == stored
 
 
 async def test_a_sweep_in_steps_keeps_the_progress_of_a_running_job(db, monkeypatch):

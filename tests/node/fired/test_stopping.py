@@ -3,11 +3,10 @@
 import pytest
 import trio
 
-from chronosdb.client import Conflict, Worker
+from chronosdb.client import Worker
 from chronosdb.node.groups.subscription import Subscription
-from tests.support.feature_levels import install
 from tests.support.http_api import Api, ids
-from tests.support.in_cluster import cluster, unstarted_cluster
+from tests.support.in_cluster import cluster
 from tests.support.secured import secured_broker, token_of
 from tests.support.webhooks import URL, hooked
 
@@ -216,16 +215,3 @@ async def test_running_jobs_are_listed_by_their_start_without_the_buffered_ones(
     assert [round((ms - started_ms[0]) / 1000) for ms in started_ms] == [0, 4, 4, 8]
     assert ids(page["events"]) == ["b"]
     assert page["next"] is None
-
-
-@pytest.mark.long
-@pytest.mark.usefixtures("autojump_clock")
-async def test_a_stop_needs_feature_level_6():
-    async with unstarted_cluster() as nodes:
-        for node in nodes.nodes.values():
-            install(node, 5)
-        await nodes.start()
-        await nodes.topic()
-        async with nodes.library() as db:
-            with pytest.raises(Conflict, match="stopping running jobs"):
-                await db.cancel("t", "a", running=True)

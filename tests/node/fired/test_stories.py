@@ -112,22 +112,6 @@ async def test_a_reset_starts_the_story_anew(autojump_clock):
         assert now.failures == []
 
 
-async def test_a_checkpoint_of_an_earlier_version_claims_no_ack(node, monkeypatch):
-    async with node.library() as db, consume(db) as events:
-        await db.publish("t", b"", message_id="a")
-        await (await anext(events)).dead_letter()
-        await trio.sleep(1)
-    for partition in node.node.mode.partition_manager.open_partitions():
-        monkeypatch.setattr(partition.outcomes, "known_from", None)
-    await node.stop()
-    await node.start()
-    async with node.library() as db, consume(db) as events:
-        await db.publish("t", b"", message_id="b")
-        await (await anext(events)).ack()
-        assert await states(db) == {"g": "finished"}
-        assert await states(db, "b") == {"g": "acked"}
-
-
 async def test_the_last_ten_failures_are_kept(autojump_clock):
     async with on_one_node(autojump_clock) as db, consume(db) as events:
         await db.publish("t", b"", message_id="a")

@@ -1,9 +1,8 @@
 """Stories and withdrawals under retention, a full disk and a rolling upgrade."""
 
 import pytest
-import trio
 
-from chronosdb.client import Conflict, InvalidArgument
+from chronosdb.client import InvalidArgument
 from chronosdb.node.fired import outcomes
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outcomes import Outcomes
@@ -19,7 +18,6 @@ from tests.node.partition.support import (
     first_offset,
     restart_and_wait,
 )
-from tests.support.feature_levels import mixed
 from tests.support.in_process import topic_broker
 from tests.support.partition_log import open_log
 
@@ -77,24 +75,6 @@ async def test_a_full_disk_takes_nacks_and_withdrawals_but_no_tracebacks(autojum
         now = await outcome(db)
         assert now.state == "retrying"
         assert all(failure.attempt < 100 for failure in now.failures)
-
-
-@pytest.mark.long
-async def test_nothing_new_is_written_before_the_upgrade_is_finalized(autojump_clock):
-    async with mixed(autojump_clock, ["n3"], level=1) as nodes:
-        await nodes.topic(partitions=1, max_attempts=1)
-        async with nodes.library() as db, consume(db) as events:
-            await db.cluster.transfer("n1", topic="t")
-            await queue_up(db)
-            await (await anext(events)).nack(error=key_error())
-            with pytest.raises(Conflict, match="feature level 2"):
-                await withdraw(db)
-            await trio.sleep(3)
-            now = await outcome(db)
-            letter = await db.dlq.inspect("t", "a")
-            assert now.state == "dead"
-            assert now.failures == []
-            assert letter.traceback == ""
 
 
 async def fail_in_groups(db, count):

@@ -1,17 +1,15 @@
 """`until="started"`, calls that have waited, and an id's earlier events. `tests/spec` has the rules."""
 
-from dataclasses import replace
-
 import pytest
 import trio
 
-from chronosdb.client import Conflict, Event, InvalidArgument
+from chronosdb.client import Event, InvalidArgument
 from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.wire.errors import Overloaded
 from tests.support.http_api import Api
-from tests.support.in_process import broker, topic_broker
+from tests.support.in_process import topic_broker
 
 REPLACE = {"message_id": "a", "replace": True, "until": "started"}
 KEEP = {"message_id": "a", "if_pending": "keep", "until": "started"}
@@ -211,24 +209,6 @@ async def test_a_wrong_use_of_until_is_refused(node, db, options, text):
     with pytest.raises(InvalidArgument, match=text):
         await db.publish("t", b"", message_id="a", **options)
     assert text in str(await Api(node).post("/topics/t/events", 400, payload="", id="a", **options))
-
-
-async def test_below_level_5_until_is_refused_and_late_calls_are_stored(autojump_clock):
-    async with broker(autojump_clock, start=False) as node:
-        node.environment = lambda: replace(type(node).environment(node), supported_level=4)
-        await node.start()
-        async with node.library() as db:
-            await db.create_topic("t")
-            for via in ("client", "transaction"):
-                with pytest.raises(Conflict, match="needs feature level 5"):
-                    await publish(db, via, b"", **REPLACE)
-            await Api(node).post("/topics/t/events", 409, payload="", **KEEP)
-            await node.stop()
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(lambda: db.publish("t", b"late", message_id="a", replace=True))
-                await trio.sleep(2)
-                await node.start()
-            assert await drained(db) == [b"late"]
 
 
 @pytest.mark.long

@@ -5,13 +5,13 @@ import json
 import pytest
 import trio
 
-from chronosdb.client import CancelPeriod, Conflict, Event, InvalidArgument
+from chronosdb.client import CancelPeriod, Event, InvalidArgument
 from chronosdb.node.frontends.http import searching
 from chronosdb.node.partition import pending
 from chronosdb.node.peers.task_messages import Tally
 from tests.node.fired.support import anywhere, consume, drained
-from tests.support.feature_levels import NAMES, mixed
 from tests.support.http_api import Api, everywhere, ids
+from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS
 
 TASKS = ("mail", "bill", None)
@@ -126,21 +126,8 @@ async def test_dead_letters_are_selected_by_name_reason_and_time(node, db):
 
 
 @pytest.mark.long
-async def test_older_nodes_refuse_a_name(autojump_clock):
-    async with mixed(autojump_clock, NAMES, level=7) as nodes:
-        await nodes.topic()
-        async with nodes.library() as db:
-            await plan(db, schedule_ts=LATER)
-            for call in (db.cancel_where, db.count_pending):
-                with pytest.raises(Conflict, match="by name"):
-                    await call("t", task="mail")
-            await Api(nodes["n1"]).post("/topics/t/cancel", 409, task="mail")
-            assert await db.count_pending("t") == 9
-
-
-@pytest.mark.long
-async def test_dead_letters_are_selected_by_name_beside_older_nodes(autojump_clock):
-    async with mixed(autojump_clock, NAMES, level=7) as nodes:
+async def test_dead_letters_are_selected_by_name_in_a_cluster(autojump_clock):
+    async with cluster(autojump_clock) as nodes:
         await nodes.topic()
         async with nodes.library() as db:
             await plan(db, 3)

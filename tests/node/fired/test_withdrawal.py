@@ -14,7 +14,6 @@ from tests.node.fired.support import (
     states,
     withdraw,
 )
-from tests.support.feature_levels import install
 from tests.support.http_api import everywhere, ids, publish
 from tests.support.in_cluster import unstarted_cluster
 from tests.support.in_process import topic_broker
@@ -127,11 +126,8 @@ async def test_nothing_is_withdrawn_while_a_lost_lease_may_last(autojump_clock, 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("autojump_clock")
-@pytest.mark.parametrize("level", [3, 4])
-async def test_a_consumer_drops_what_a_former_leader_had_sent(level):
+async def test_a_consumer_drops_what_a_former_leader_had_sent():
     async with unstarted_cluster() as nodes:
-        for node in nodes.nodes.values():
-            install(node, level)
         await nodes.start()
         await nodes.topic(partitions=6, ack_timeout_ms=20_000)
         async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:

@@ -12,8 +12,6 @@ from chronosdb.client import (
     Overloaded,
     Worker,
 )
-from chronosdb.raft import FeatureLevel, PauseGroup, UpdateGroup
-from chronosdb.raft.machine.features import required_level
 from chronosdb.wire import messages as m
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
@@ -212,8 +210,3 @@ async def test_a_created_and_paused_group_stays_so_through_a_failover(clock):
             await db.resume_group("t", "g")
             with trio.fail_after(5):
                 assert [(await anext(events)).attempt for _ in range(30)] == [1] * 30
-
-
-def test_controls_need_every_node_to_be_upgraded():
-    assert required_level(PauseGroup("t", "g", paused=True)) == FeatureLevel.V2
-    assert required_level(UpdateGroup("t", "g", {})) == FeatureLevel.V2

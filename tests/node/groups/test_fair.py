@@ -4,8 +4,6 @@ import pytest
 import trio
 
 from chronosdb.client import Event
-from chronosdb.raft import FeatureLevel, PutGroup
-from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import fair, keyed
 from chronosdb.wire import messages as m
 from tests.node.groups.support import ids, publish
@@ -79,7 +77,3 @@ async def test_status_reports_an_exhausted_look_ahead_until_it_has_room(clock, m
         assert await status() == (True, ["look_ahead_full"])
         await db.reset_group("t", "g", to="latest", force=True)
         assert await status() == (False, [])
-
-
-def test_a_fair_group_needs_every_node_to_be_upgraded():
-    assert required_level(PutGroup("t", "g", "fair")) == FeatureLevel.V2

@@ -8,8 +8,6 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Event
-from chronosdb.raft import FeatureLevel, PutGroup
-from chronosdb.raft.machine.features import required_level
 from tests.node.groups.support import ids, publish
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
@@ -109,8 +107,3 @@ async def test_members_share_a_partition_in_key_order_through_failures_and_a_fai
         nursery.cancel_scope.cancel()
     assert [[i for i, _ in groupby(seen)] for seen in handled.values()] == [[*range(10)]] * 6
     assert len(members) == 3
-
-
-def test_a_keyed_group_needs_every_node_to_be_upgraded():
-    assert required_level(PutGroup("t", "g", "keyed")) == FeatureLevel.V1
-    assert required_level(PutGroup("t", "g", "shared")) == FeatureLevel.BASE

@@ -10,7 +10,6 @@ from chronosdb.node.integrity.standalone import JournalDamaged
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views.state import saved_meta
 from chronosdb.node.partition.writing import commit_loop
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import DataDir, Log, LogFailed, LogOptions
 from chronosdb.wal.journal_replay import read_journal
 from tests.node.backup.support import recover_node
@@ -24,7 +23,6 @@ from tests.support.data_loss import (
     segment_files,
     truncate_logs,
 )
-from tests.support.feature_levels import install
 from tests.support.in_cluster import cluster
 from tests.support.in_process import DATA_DIR, broker, topic_broker
 from tests.support.partition_log import FIRST, read_log
@@ -232,23 +230,6 @@ async def test_a_deleted_topic_is_not_brought_back(node, client):
     await node.start()
     assert node.disk.listdir(DATA.partitions) == ["2-0"]
     assert read_log(node.disk, PartitionId("t", 2, 0)).ids == ["x", "y", "z"]
-
-
-async def test_there_is_no_journal_until_the_upgrade_is_finalized(clock):
-    async with broker(clock, start=False, finalize_upgrade_after_ms=0) as node:
-        install(node, FeatureLevel.V1)
-        await node.start()
-        install(node, FeatureLevel.V2)
-        await node.restart()
-        client = await node.connect()
-        await client.create_topic()
-        await fill(client, IDS[:4])
-        assert not node.disk.exists(COMMIT_JOURNAL)
-        async with node.library() as db:
-            await db.cluster.finalize_upgrade()
-        await node.wait(1000)
-        await fill(client, IDS[4:])
-        assert journaled(node) == {"1-0"}
 
 
 async def test_a_clean_stop_leaves_no_journal(node, client):

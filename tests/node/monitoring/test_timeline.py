@@ -6,7 +6,6 @@ import trio
 
 from chronosdb.node.api.access import ANONYMOUS, Credentials
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.view import Cut
 from chronosdb.node.partition.views.due_counts import DAY_MS, MINUTE_MS, CountReader, DueCounts
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -81,28 +80,6 @@ def test_snapshots_share_a_large_journal_and_stay_exact_through_a_checkpoint():
     store.write(*timers.counts.begin_checkpoint(1, timers.pending))
     timers.counts.end_checkpoint()
     assert timers.counts.reader().count(axes).tolist() == [count - 5, count]
-
-
-@pytest.mark.long
-def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
-    monkeypatch.setattr("chronosdb.node.partition.views.due_counts._RECOUNT_EVENTS", 10_000)
-    store = MemoryKV()
-    count = 200_000
-    timers = Timers(store, START_MS, TimerMemory())
-    timers.publish(START_MS + np.arange(count), 0)
-    timers.place()
-    timers.counts = DueCounts(MemoryKV())  # As in a release without counters.
-    store.write(timers.begin_checkpoint(Cut(0)).puts)
-    for _ in range(2):
-        timers = Timers(store, START_MS, TimerMemory())
-        timers.load(1)
-        assert not timers.counts.load(1)
-        timers.recount()
-    reader = timers.counts.reader()
-    today_ms = START_MS - START_MS % DAY_MS
-    [journals] = reader.journals.values()
-    assert sum(len(journal.new) for journal in journals) < 8 * 10_000
-    assert reader.count([range(today_ms, today_ms + 3 * DAY_MS, DAY_MS)]).sum() == count
 
 
 async def test_viewers_share_one_reading(autojump_clock, monkeypatch):

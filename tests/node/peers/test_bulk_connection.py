@@ -8,7 +8,6 @@ import trio
 from chronosdb.node.peers.frames import Channel
 from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
-from chronosdb.raft import LATEST_LEVEL
 from chronosdb.testing.random_source import Random
 from tests.node.peers.support import Node
 from tests.support.memory_network import MemoryHosts
@@ -18,11 +17,11 @@ MB = 1_000_000
 
 
 @asynccontextmanager
-async def slow_pair(level=LATEST_LEVEL):
+async def slow_pair():
     """Yield two nodes at 1 MB/s, each with an endpoint `calls` that echoes."""
     hosts = MemoryHosts()
     hosts.bytes_per_s = MB
-    pair = Node(hosts, "a", "b"), Node(hosts, "b", "a", level=level)
+    pair = Node(hosts, "a", "b"), Node(hosts, "b", "a")
     async with trio.open_nursery() as nursery:
         for node in pair:
             node.calls = RpcEndpoint(node.peers, Random(node.host))
@@ -57,12 +56,6 @@ async def test_calls_leave_room_for_raft():
         assert a.send("b", bytes(150_000))
         await trio.sleep(0.3)
         assert b.received == [("a", bytes(150_000))]
-
-
-async def test_an_older_peer_gets_one_connection():
-    async with slow_pair(level=7) as (a, b):
-        assert await a.calls.request("b", "echo", bytes(100_000)) == bytes(100_000)
-        assert len(b.peers._listener._current) == 1
 
 
 @pytest.mark.parametrize("firewall", ["refuses", "drops"])

@@ -6,18 +6,16 @@ import pytest
 import trio
 
 from chronosdb.client import ScheduleWarning
-from chronosdb.raft import LATEST_LEVEL
-from tests.support.feature_levels import NAMES, mixed
-from tests.support.http_api import Api
+from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 
 pytestmark = pytest.mark.long
 
 
 @asynccontextmanager
-async def behind(clock, level=LATEST_LEVEL, partitions=1, every=10, **options):
+async def behind(clock, partitions=1, every=10, **options):
     """Yield a cluster, a client, and a node that has been down with its partition for 32.5 s."""
-    async with mixed(clock, NAMES, level=level) as nodes, nodes.library(timeout_s=10) as db:
+    async with cluster(clock) as nodes, nodes.library(timeout_s=10) as db:
         await db.create_topic("t", partitions, replication=1)
         await db.schedules.put("s", "t", b"old", every=every, **options)
         await (down := nodes[nodes.any.view.topics["t"].leaders[0]]).kill()
@@ -91,15 +89,3 @@ async def test_a_full_partition_gets_them_once_it_has_room(clock):
         for name in "abc":
             await db.cancel("t", name)
         assert await runs(db, schedule) == [10, 20, 30]
-
-
-async def test_below_level_7_the_caller_is_warned(clock):
-    async with behind(clock, level=6) as (_, db, _):
-        with pytest.warns(ScheduleWarning, match="skips its overdue runs .* feature level 7"):
-            assert (await db.schedules.pause("s")).paused
-
-
-async def test_the_warning_reaches_an_http_client(clock):
-    async with behind(clock, level=6) as (nodes, _, _):
-        response = await Api(nodes.any).send("POST", "/schedules/s/pause")
-        assert "skips its overdue runs" in response.headers["chronos-warning"]

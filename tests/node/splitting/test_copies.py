@@ -8,11 +8,9 @@ import trio
 from chronosdb.client import Event
 from chronosdb.node.partition.erasing import copies
 from chronosdb.node.splitting import copier
-from chronosdb.raft import FeatureLevel
 from tests.crash.cleaning_script import CleaningScript
 from tests.node.backup.support import source
 from tests.node.splitting.support import KEYS, drain, home
-from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.in_process import broker
 from tests.support.searching import searchable
 from tests.support.soak import soak
@@ -207,21 +205,6 @@ async def test_a_backup_goes_on_across_the_cleaning_and_is_cleaned_when_restored
             assert counts(node, [one.payload for one in published]) == {1}
             async with node.library() as new:
                 assert len(await drain(new)) == len(published)
-
-
-@pytest.mark.long
-async def test_the_copies_of_an_earlier_version_wait_for_the_finalization(autojump_clock):
-    payloads = [one.payload for one in events("job")]
-    async with mixed(autojump_clock, NAMES, level=FeatureLevel.V5) as nodes, nodes.library() as db:
-        await nodes.topic(partitions=1)
-        await db.publish_many("t", events("job"))
-        await db.split_topic("t", 2)
-        await roll(nodes, *NAMES)
-        await trio.sleep(11)
-        assert counts(nodes["n1"], payloads) == {2}
-        await db.cluster.finalize_upgrade()
-        await trio.sleep(11)
-        assert [counts(node, payloads) for node in nodes.running] == [{1}] * 3
 
 
 @pytest.mark.long

@@ -12,7 +12,6 @@ from chronosdb.node.replication import leader
 from chronosdb.node.splitting.copier import Copier
 from chronosdb.wal import DiskFull
 from tests.node.splitting.support import KEYS, drain, fill, folders
-from tests.support.feature_levels import NAMES, mixed
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
@@ -124,7 +123,7 @@ async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split
 
     ends = set()
     monkeypatch.setattr(Copier, "finish", finish)
-    async with mixed(clock, NAMES, level=5) as nodes, nodes.library(timeout_s=30) as db:
+    async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
         controller = (await nodes.raft_leader()).name
         leader, stale = (name for name in nodes.nodes if name != controller)

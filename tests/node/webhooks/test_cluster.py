@@ -1,13 +1,12 @@
 """Webhooks on three nodes, in virtual time."""
 
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from random import Random
 
 import pytest
 import trio
 
-from chronosdb.client import Conflict, Event
+from chronosdb.client import Event
 from tests.support.http_api import Api
 from tests.support.in_cluster import unstarted_cluster
 from tests.support.webhooks import ADDRESS, ALLOW, URL, after, hang, internet, letters, publish
@@ -16,11 +15,9 @@ pytestmark = pytest.mark.long
 
 
 @asynccontextmanager
-async def hooked_cluster(_clock, seed=0, level=None):
+async def hooked_cluster(_clock, seed=0):
     async with internet() as net, unstarted_cluster(seed=seed, **ALLOW) as nodes:
         net.attach(*nodes.nodes.values())
-        for node in nodes.nodes.values() if level else ():
-            node.environment = lambda b=node.environment: replace(b(), supported_level=level)
         await nodes.start()
         await trio.sleep(2)
         await nodes.topic("t", 3)
@@ -143,12 +140,6 @@ async def test_acks_do_not_prolong_the_stop_of_a_node_without_a_cluster(clock):
                 await node.kill()
         with trio.fail_after(4):
             await sender.stop()
-
-
-async def test_webhooks_wait_for_the_upgrade(clock):
-    async with hooked_cluster(clock, level=1) as (_, db, _):
-        with pytest.raises(Conflict, match="upgrade"):
-            await db.webhooks.create("t", "g", URL)
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -2,15 +2,13 @@
 
 import base64
 
-import msgspec
 import pytest
 import trio
 
-from chronosdb.client import Conflict, InvalidArgument
+from chronosdb.client import InvalidArgument
 from chronosdb.node.api.access import ANONYMOUS
 from chronosdb.wire import messages as m
 from tests.node.backup.support import Vault, files
-from tests.support.feature_levels import install
 from tests.support.http_api import Api
 from tests.support.in_process import broker
 from tests.support.secured import ADMIN_TOKEN, require_login
@@ -142,20 +140,3 @@ async def test_a_restored_webhook_waits_for_its_secret_and_its_headers(clock):
             [call] = net.receiver.calls
             assert call.headers["x-api-key"] == "private-key"
             assert call.is_signed_with(SECRET) is True
-
-
-async def test_before_an_upgrade_is_finalized_only_the_old_format_is_written(clock):
-    async with broker(clock, start=False, finalize_upgrade_after_ms=0, **ALLOW) as node:
-        install(node, 2)
-        await node.start()
-        install(node, 3)
-        await node.restart()
-        async with node.library() as db:
-            await db.create_topic("t")
-            await db.webhooks.create("t", "g", URL)
-            await db.webhooks.rotate("t", "g")
-            with pytest.raises(Conflict, match="feature level 3"):
-                await db.webhooks.update("t", "g", headers=HEADERS)
-        record = node.node.mode.metadata.view.webhooks["t", "g"]
-        assert len(msgspec.msgpack.decode(record.definition)) == 6
-        assert len(record.keys) == 64

@@ -13,7 +13,6 @@ from chronosdb.node.groups.tally import Tally
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.replay.streams import Replays
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
@@ -154,9 +153,9 @@ class BaseSession:
             await self._open(topic, index)
         return self._broker.partition(topic, index, expected_count)
 
-    def _require(self, kind: type[m.Message], action: str = "") -> None:
+    def require(self, kind: type[m.Message]) -> None:
         """Raise Conflict unless every node can read the records that a kind of request writes."""
-        require_level(self._backend.metadata.view, FeatureLevel(kind.level), action or kind.feature)
+        require_level(self._backend.metadata.view, kind.level, kind.feature)
 
     def _member(self, subscription: int) -> Subscription:
         member = self._subscriptions.get(subscription)

@@ -29,8 +29,7 @@ class KeyPlaces:
             with suppress(ChronosError):
                 absent.update((await router.request(node, request, m.KeyLocated, SEARCH)).absent)
 
-        others = sorted(router.leaders(request.topic) - {self._me})
-        if others and self._broker.feature_level >= request.level:
+        if others := sorted(router.leaders(request.topic) - {self._me}):
             async with trio.open_nursery() as nursery:
                 for node in others:
                     nursery.start_soon(ask, node)

@@ -34,7 +34,6 @@ def on_leader[Q: m.Call[Any]](
     traffic: Traffic = SCAN,
     *,
     audited: bool = False,
-    gated: bool = False,
     check: Callable[[Q], None] | None = None,
 ) -> Callable[[Handler[Q]], Handler[Any]]:
     """Declare an `operation` that only runs a function on the leader of a request's partition.
@@ -45,15 +44,12 @@ def on_leader[Q: m.Call[Any]](
         action: The access that it needs to its topic, or for `CONSUME`, to its group.
         traffic: The limits that apply when it is forwarded.
         audited: Whether calls go to the audit log.
-        gated: Whether every node must have its feature level, to read the records it writes.
         check: Raises InvalidArgument for fields that contradict each other.
     """
     resource = on_its_group if action is Action.CONSUME else on_its_topic
 
     @operation(action, resource, {name: kind}, audited=audited)
     async def send(session: BaseSession, request: Any) -> Any:
-        if gated:
-            session._require(kind)  # noqa: SLF001
         if check is not None:
             check(request)
         return await session._router.call(request, forward=session.forwards)  # noqa: SLF001

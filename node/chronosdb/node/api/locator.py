@@ -204,10 +204,9 @@ class Locator:
                 taken.update(rows[row] for row in response.taken)
                 unknown.difference_update(led)
 
-        is_upgraded = self._metadata.view.feature_level >= FindEvents.level
         async with trio.open_nursery() as nursery:
             for node, led in by_leader.items():
-                if node not in silent and (is_upgraded or node == self._fanout.me):
+                if node not in silent:
                     nursery.start_soon(ask, node, led)
         return _Found(sorted(found), ended, taken, sorted(unknown))
 

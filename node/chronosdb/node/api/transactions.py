@@ -27,7 +27,7 @@ from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, 
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
 from chronosdb.node.runtime.concurrency.future import Future, await_callback
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import CHANGES, Effects, Verb, check_transaction_size
@@ -67,7 +67,7 @@ class Transactions:
         effects: Sequence[m.TopicEffects],
     ) -> m.Committed:
         """Commit effects together with the ack of `inputs`, which are deliveries of `leader`."""
-        routed, dropped, targets = await self._routed(leader, effects)
+        routed, dropped, targets = await self._routed(effects)
         if targets:  # A partition can be sealed only with an empty outbox.
             targets.append(self._broker.topic(leader.id.topic))
 
@@ -162,7 +162,7 @@ class Transactions:
         return encode_placement(await _in_time(done))
 
     async def _transact_here(self, leader: Partition, request: ForwardTransact) -> m.Committed:
-        effects, dropped, targets = await self._routed(leader, request.effects)
+        effects, dropped, targets = await self._routed(request.effects)
         commit = partial(leader.commit, Transaction(request.token, effects), FiredEvents())
         result: CommitResult = await await_callback_in_time(
             partial(self._broker.effect_gate.submit, targets, commit)
@@ -173,7 +173,7 @@ class Transactions:
         return _committed(result, dropped)
 
     async def _routed(
-        self, source: Partition, effects: Sequence[m.TopicEffects]
+        self, effects: Sequence[m.TopicEffects]
     ) -> tuple[dict[m.LogName, Effects] | ChronosError, list[tuple[str, bytes]], list[TopicInfo]]:
         """Split effects by partition. Also list the publishes that will be dropped, and the topics.
 
@@ -187,7 +187,7 @@ class Transactions:
         dropped: list[tuple[str, bytes]] = []
         for sent, (topic, plain) in zip(effects, checked, strict=True):
             some = plain
-            if sent.called and source.feature_level >= FeatureLevel.V5:
+            if sent.called:
                 some = plain.called_at(array("q", sent.called))
             if sent.has_ids:
                 dropped += ((topic.name, one) for one in await self._locator.dropped(topic, some))

@@ -69,7 +69,7 @@ from chronosdb.node.runtime.life_cycle import Deadline, Stage
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.tls.node_tls import NodeTls
-from chronosdb.raft import NO_LEADER, AdmitNode, FeatureLevel, SetMachine, TopicInfo
+from chronosdb.raft import NO_LEADER, AdmitNode, SetMachine, TopicInfo
 from chronosdb.wal.layout import DataDir, join
 from chronosdb.wire.errors import ChronosError
 
@@ -369,7 +369,6 @@ class ClusterMode:
             nursery.start_soon(self._disk_space.run)
             nursery.start_soon(self._probe.run)
             nursery.start_soon(self._quarantine.run)
-            nursery.start_soon(self._record_machine_after_upgrade)
 
     async def transfer_leadership(self) -> None:
         """Hand leadership to other nodes. If that stalls or takes too long, have them take it."""
@@ -416,29 +415,14 @@ class ClusterMode:
             else:
                 return incarnation
 
-    def _is_machine_recorded(self) -> bool:
-        return self._config.machine in {"", self.metadata.view.nodes[self._me].machine}
-
     async def _record_machine(self) -> None:
-        """Record this node's machine in the metadata, if the feature level allows it.
+        """Record this node's machine in the metadata.
 
         A starting node does this before its first heartbeat, so it gets no replica or vote while
         its machine is unknown.
         """
-        if self.metadata.view.feature_level >= FeatureLevel.V5 and not self._is_machine_recorded():
+        if self._config.machine not in {"", self.metadata.view.nodes[self._me].machine}:
             await self.metadata.submit(SetMachine(self._me, self._config.machine))
-
-    async def _record_machine_after_upgrade(self) -> None:
-        """Record the machine of a node that started before an upgrade was finalized."""
-        while not self._is_machine_recorded():
-            changed = self.metadata.changed
-            try:
-                await self._record_machine()
-            except ChronosError as error:
-                logger.info("cannot record this node's machine, will retry: %s", error)
-                await trio.sleep(_RETRY_S)
-            else:
-                await changed.wait()
 
     async def _follow_majority(self) -> None:
         """Tell the life cycle whether the start can reach the nodes that it needs, until it ends."""

@@ -86,7 +86,7 @@ async def take_cut(source: BackupSource) -> Cut | None:
     if not all(log in ranges for log in logs):
         return None
     if gaps(view, (log for log in logs if ranges[log].end.lsn)):
-        await trio.sleep(_REOPEN_RETRY_S)  # A node of 0.6.0 is reopening them after a split.
+        await trio.sleep(_REOPEN_RETRY_S)  # Such a backup would be incomplete (I35).
         return None
     # A group that only a log knew of would be invisible, and still hold back retention.
     groups = {key: group for key, group in after.groups.items() if group.topic in view.topics}

@@ -1,8 +1,8 @@
 """Finds the partitions that a backup lacks although they had events (guarantee I35). No I/O.
 
 A backup leaves out the logs of partitions that were never used. Each partition of a split topic
-begins with a copy of a log, so none of those is unused. Nodes of 0.6.0 called them so while they
-reopened them after the split.
+begins with a copy of a log, so none of those is unused. An old backup can still lack one, if it
+was made just as a split ended.
 """
 
 from collections.abc import Iterable

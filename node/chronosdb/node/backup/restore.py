@@ -30,10 +30,10 @@ from chronosdb.node.groups.priority_topics import is_exemption
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import (
+    OLDEST_LEVEL,
     RESTORE_PAUSED_SETTING,
     RESTORE_REASON,
     ClusterView,
-    OLDEST_LEVEL,
     NodeInfo,
     NodeState,
     SortedMap,
@@ -169,9 +169,7 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     sites = sites_of(nodes)
     topics = view.topics
     if config.in_cluster or view.voters:
-        topics = {
-            name: _fitted(topic, config) for name, topic in topics.items()
-        }
+        topics = {name: _fitted(topic, config) for name, topic in topics.items()}
     return reassign(
         replace(view, topics=topics),
         nodes,

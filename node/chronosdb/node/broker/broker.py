@@ -32,7 +32,6 @@ from chronosdb.node.controller.topic_updates import (
     align_dead_letter_topic,
     update_topic,
 )
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition, options_for, policy_for, retention_for
 from chronosdb.node.partition.trimming.limits import RetentionLimits
@@ -53,7 +52,6 @@ from chronosdb.raft import (
     TopicInfo,
     groups_of,
 )
-from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull, Log
 from chronosdb.wire import messages as m
@@ -496,16 +494,14 @@ class Broker:
         """Create a group in the metadata unless it exists; return whether it was created.
 
         Raises:
-            Conflict: the group exists with a different mode, or the cluster does not support `mode`.
+            Conflict: the group exists with a different mode.
         """
         known = self._metadata.view.groups.get((topic, group))
         if known is not None and known.mode == mode:
             return False
         if known is None:
             self._cursors.check(self._metadata.view, topic)
-        command = PutGroup(topic, group, mode)
-        require_level(self._metadata.view, required_level(command), f"a {mode} group")
-        result = await self._metadata.change(command)
+        result = await self._metadata.change(PutGroup(topic, group, mode))
         if result.created:
             logger.info("group %s of topic %s was created", group, topic)
         return result.created

@@ -15,7 +15,6 @@ def partition_context(
     """Return the context of a partition that this node is about to lead."""
     topic = metadata.view.topics.get(identity.topic)
     return PartitionContext(
-        feature_level=lambda: metadata.view.feature_level,
         created_ms=0 if topic is None else topic.created_ms,
         fork=last_fork(metadata.view, identity),
         grace_rules=grace_rules,

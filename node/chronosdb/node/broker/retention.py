@@ -15,7 +15,6 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel
 
 #: A partition's check interval is its retention time divided by this, within the bounds below.
 _CHECKS_PER_PERIOD: Final = 100
@@ -60,14 +59,8 @@ class Retention:
 
     async def _trim(self, trimmer: LogTrimmer, ended: trio.Event) -> None:
         clock = self._env.clock
-        level = self._broker.feature_level
         stamp_ms = max(clock.now_ms(), clock.floor_ms)
-        await trimmer.run(
-            self._now_ms(trimmer),
-            stamp_ms=stamp_ms,
-            upgraded=level >= FeatureLevel.V2,
-            dated=level >= FeatureLevel.V3,
-        )
+        await trimmer.run(self._now_ms(trimmer), stamp_ms=stamp_ms)
         ended.set()
 
     def _now_ms(self, trimmer: LogTrimmer) -> int:

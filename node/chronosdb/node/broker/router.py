@@ -20,7 +20,7 @@ from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.concurrency.fair_slots import FairSlots
 from chronosdb.node.runtime.scheduling.forwarding_hold import ForwardingHold
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded, Timeout
@@ -61,8 +61,6 @@ RELAY: Final = Traffic(64)
 #: Waits for the jobs that were running at a split.
 LOANS: Final = Traffic(32)
 
-#: The only requests for a partition that a node below feature level 1 accepts from its peers.
-_BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})
 #: The requests that only add events; see `Broker.partition`.
 _PUBLISHES: Final[frozenset[type]] = frozenset({m.Publish, f.ForwardPublish})
 #: A timeout grows by a second for this many bytes of events, so that a slow link can carry them. A
@@ -175,9 +173,7 @@ class Router:
     async def forward[R: m.Message](self, request: Routable[R], traffic: Traffic) -> R:
         """Send a request to the other node that leads its partition. Raises ChronosError."""
         message = cast("m.Message", request)
-        if type(message) not in _BASE_REQUESTS:
-            level = max(FeatureLevel(message.level), FeatureLevel.V1)
-            require_level(self._metadata.view, level, "forwarding a request")
+        require_level(self._metadata.view, message.level, message.feature)
         leader = self._remote_leader(request.topic, request.partition)
         route = self._routes.get(type(request))
         response = request.expected() if route is None else cast("type[R]", route.response)

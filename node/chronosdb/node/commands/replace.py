@@ -22,7 +22,7 @@ from chronosdb.node.datadir.bootstrap import may_belong_to
 from chronosdb.node.datadir.replacement import Successor, prepare, unused_directory
 from chronosdb.node.datadir.worker_identity import first_peer_address
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel, NodeState
+from chronosdb.raft import NodeState
 from chronosdb.wire import messages as m
 
 #: How long the cluster may take to notice that a machine is down, and to elect new leaders.
@@ -79,12 +79,6 @@ async def check_replaceable(config: Config, db: Client, *, force: bool) -> m.Clu
         raise Failure(
             f"--server names a node of cluster {status.cluster_id!r}, not of"
             f" {config.cluster_name!r} (cluster_name)"
-        )
-    if (await db.cluster.upgrade_status()).feature_level < FeatureLevel.V5:
-        raise Failure(
-            "replacing a disk needs feature level 5, and an upgrade cannot be finalized while a node"
-            f" is down: run `chronos cluster remove {config.node_id} --force` and `chronos cluster"
-            " upgrade finalize`, then run this command again"
         )
     deadline_s = trio.current_time() + _SETTLE_S
     while obstacle := _obstacle(config, status, force=force):

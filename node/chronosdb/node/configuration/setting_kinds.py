@@ -97,7 +97,7 @@ def _read_path(text: str) -> str:
     if not text.startswith("~"):
         return text
     if os.path.lexists(text):
-        # Version 0.1.0 took "~" literally. Expanding it now would hide that node's data.
+        # An old node's data may be in a folder named "~". Expanding the name would hide it.
         return f"./{text}"
     try:
         return str(Path(text).expanduser())

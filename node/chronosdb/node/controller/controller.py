@@ -47,7 +47,7 @@ from chronosdb.node.replication.messages import (
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel, NodeInfo, NodeState, SetNodeState
+from chronosdb.raft import NodeInfo, NodeState, SetNodeState
 from chronosdb.raft.machine.by_machine import MachineOf
 
 logger = logging.getLogger(__name__)
@@ -190,12 +190,9 @@ class Controller:
         return bool(self._old_leases.ends_s(trio.current_time()))
 
     def _find_crashes(self) -> set[str]:
-        """Return the nodes that look crashed and are not fenced yet, and note their leases.
-
-        An older version would not wait for such a lease, so this needs feature level 9.
-        """
+        """Return the nodes that look crashed and are not fenced yet, and note their leases."""
         view = self._metadata.view
-        if not self._options.can_fail_over or view.feature_level < FeatureLevel.V9:
+        if not self._options.can_fail_over:
             return set()
         now_s = trio.current_time()
         self._old_leases.follow(view.nodes, self._stopped, now_s)

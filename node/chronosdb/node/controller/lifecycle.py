@@ -24,7 +24,7 @@ from chronosdb.node.replication.messages import BadMessage, decode, encode
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel, NodeState, RegisterIncarnation
+from chronosdb.raft import NodeState, RegisterIncarnation
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
@@ -209,10 +209,7 @@ class HeartbeatSender:
         return False
 
     async def leave(self) -> None:
-        """Give up the lease for good, and tell all nodes, so that none waits for this one.
-
-        No heartbeat follows, so a voter of an older version fences it after the usual timeout.
-        """
+        """Give up the lease for good, and tell all nodes, so that none waits for this one."""
         if self._untold is None:
             self._until_s = -inf
             self._resigns = True
@@ -250,7 +247,7 @@ class HeartbeatSender:
         view = self._metadata.view
         refusing = set(self._peers.refusing()).intersection(view.voters)
         is_majority = len(refusing) > max(1, len(view.voters) // 2)
-        return is_majority and view.feature_level >= FeatureLevel.V9 and not self._acks_alone
+        return is_majority and not self._acks_alone
 
     def _pace_s(self) -> float:
         # A grant is shorter than the lease by the age of the majority's last heartbeats, which is up

@@ -13,13 +13,11 @@ from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.controller.forced_removal import removal_obstacle
 from chronosdb.node.controller.topic_updates import update_topic
 from chronosdb.node.controller.voters import all_voters_up, best_voters, replacement_voter
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import (
     AdmitNode,
     AlterPartitions,
     ClusterView,
-    FeatureLevel,
     Move,
     NodeInfo,
     NodeState,
@@ -72,10 +70,10 @@ class Operations:
             if other.node != node and other.peer_address == str(address) and not other.has_left:
                 # Reusing the address would cut off the node that has it.
                 raise Conflict(f"peer address {address} is already used by node {other.node}")
-        if machine:
-            if problem := name_problem("machine", machine):  # Before the node is admitted.
-                raise InvalidArgument(problem)
-            require_level(self._metadata.view, FeatureLevel.V5, "a machine of several nodes")
+        if machine and (
+            problem := name_problem("machine", machine)
+        ):  # Before the node is admitted.
+            raise InvalidArgument(problem)
         known_rack = nodes[node].rack if node in nodes else ""
         await self._metadata.submit(AdmitNode(node, str(address), rack or known_rack))
         if machine:

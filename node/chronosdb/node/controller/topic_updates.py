@@ -3,15 +3,12 @@
 from collections.abc import Callable, Collection
 from typing import Final
 
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.node.runtime.errors import no_topic
 from chronosdb.raft import (
     TOPIC_SETTINGS,
-    FeatureLevel,
-    SetReplication,
     Settings,
     TopicInfo,
     UpdateTopic,
@@ -64,7 +61,7 @@ async def align_dead_letter_topic(metadata: Metadata, before: TopicInfo) -> None
     if source is None or letters is None:
         return
     settings = dict(letters.settings)
-    for key in DURABILITY if metadata.view.feature_level >= FeatureLevel.V1 else ("replication",):
+    for key in DURABILITY:
         inherited = settings.get(key) == before.settings.get(key)
         if inherited or _effective(settings, key) < _effective(source.settings, key):
             settings.pop(key, None)
@@ -96,9 +93,5 @@ def _check_request(changes: Settings, reset: Collection[str]) -> None:
 
 
 async def _replace_settings(metadata: Metadata, topic: TopicInfo, settings: Settings) -> None:
-    changed = {key for key, _ in settings.items() ^ topic.settings.items()}
-    if changed == {"replication"} and metadata.view.feature_level < FeatureLevel.V1:
-        await metadata.change(SetReplication(topic.name, settings["replication"]))
-    elif changed:
-        require_level(metadata.view, FeatureLevel.V1, "updating a topic")
+    if settings.items() ^ topic.settings.items():
         await metadata.change(UpdateTopic(topic.name, topic.id, topic.settings, settings))

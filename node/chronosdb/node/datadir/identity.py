@@ -11,7 +11,7 @@ from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wal import Disk
 from chronosdb.wal.layout import DataDir
 
-#: The format at feature level 0. Each level adds one, so older versions refuse the directory.
+#: A new directory's format. A pin adds its level, so that older versions refuse the directory.
 _FORMAT: Final = 1
 
 

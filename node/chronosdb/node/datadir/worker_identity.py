@@ -21,7 +21,7 @@ from chronosdb.wal.layout import join, parent
 
 #: The file that a supervisor locks.
 WORKERS_LOCK: Final = "workers.lock"
-#: Format 2 adds `first` and `machine`. A file without them keeps format 1, for older versions.
+#: Format 2 adds `first` and `machine`.
 _FORMAT: Final = 2
 _CLUSTER_BITS: Final = 64
 _SECRET_BITS: Final = 256
@@ -131,7 +131,7 @@ def _create(env: Environment, config: Config) -> WorkersIdentity:
         # Check first, or the identity file would keep a name that no worker accepts.
         check_name(config.cluster_name)
         cluster_id = config.cluster_name or f"{env.random.getrandbits(_CLUSTER_BITS):016x}"
-        identity = WorkersIdentity(1, cluster_id, config.workers, peers)
+        identity = WorkersIdentity(_FORMAT, cluster_id, config.workers, peers)
     else:
         disk.mkdir(data_dir.raft)
         node, record = bootstrap(env, data_dir, config)

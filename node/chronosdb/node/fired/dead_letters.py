@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.partition import Partition
@@ -36,7 +35,7 @@ from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters, Re
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.sched import Grant, RunSet
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
@@ -85,7 +84,6 @@ class DeadLetters:
         remaining: list[LetterRange] | None,
     ) -> m.DeadLettersRetried:
         """Retry matching letters; see `RetryDeadLetters` for the arguments."""
-        require_level(self._metadata.view, FeatureLevel.V1, "retrying dead letters")
         source = topic.removesuffix(SUFFIX)
         name = dead_letter_topic(topic)
         await self._broker.lookup(partial(self._broker.topic, source))

@@ -31,10 +31,10 @@ from chronosdb.node.partition.views.outcomes import FAILURES_KEPT
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.concurrency.tasks import run_each
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound, Overloaded
+from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.erasure import MAX_LISTED_REPLICAS, ErasePlace
 from chronosdb.wire.routing import likely_partitions
@@ -71,7 +71,7 @@ class Eraser:
         self, topic: str, key: bytes, after: ErasePlace | None, *, dry_run: bool, token: bytes
     ) -> m.Erased:
         """Erase a key's events from `after` on, for about a second. See `m.Erase` for `token`."""
-        if dry_run or self._broker.feature_level < FeatureLevel.V5:
+        if dry_run:
             token = b""
         events, letters = await self._topics(topic)
         stages = [letters, events, None if dry_run else letters]
@@ -163,18 +163,12 @@ class Eraser:
                 raise
         return None, letters
 
-    @property
-    def _is_upgraded(self) -> bool:
-        return self._broker.feature_level >= FeatureLevel.V3
-
     async def _waiting_sources(self, topic: str) -> set[_Address]:
         """Return the partitions that hold effects for a topic or for its dead letters.
 
         Raises:
             ChronosError: a node that leads partitions did not answer, or one is about to be elected.
         """
-        if not self._is_upgraded:
-            return set()
         found: set[_Address] = set()
         request = f.FindSources(_names(topic))
         for reply in (await self._fanout.request_all(request, f.SourcesFound)).values():
@@ -203,7 +197,7 @@ class Eraser:
         return 2 * len(set(replicas).intersection(self._fanout.nodes())) > len(replicas)
 
     async def _erase_in(self, sources: set[_Address], topic: str, key: bytes) -> None:
-        details = key_digest(topic, key), _names(topic) if self._is_upgraded else []
+        details = key_digest(topic, key), _names(topic)
 
         async def erase(source: _Address) -> None:
             await self._router.call(f.EraseCopies(*source, *details))
@@ -260,10 +254,9 @@ class Eraser:
             return f.KeyErased(*Counts.of_result(stored), following)
         unfired = [offset for offset in offsets if offset in leader.timers.pending]
         # First, so that no failure of these events is logged after their erasure.
-        positions = await self._end_deliveries(leader, offsets)
-        failures = [] if self._is_upgraded else await leader.read(_failures, leader, positions)
+        await self._end_deliveries(leader, offsets)
         digest = key_digest(request.topic, request.key)
-        erasure = Erasure(np.array(offsets, "<i8").tobytes(), failures, digest)
+        erasure = Erasure(np.array(offsets, "<i8").tobytes(), [], digest)
         counts = await _write(leader, erasure, request.token)
         await self._end_deliveries(leader, unfired)
         await self._broker.dead_letters.wait_for_sent(leader)
@@ -352,18 +345,6 @@ async def _positions(leader: Partition, offsets: list[int]) -> RunSet:
         find = partial(leader.kept.positions_of, np.array(offsets, np.int64))
         positions.add_many(np.array(await leader.events.in_thread(find), np.int64))
     return positions
-
-
-def _failures(leader: Partition, positions: RunSet) -> list[int]:
-    """Return the LSNs of the failures that stories show. Replicas of 0.3.0 blank only those."""
-    marks = (mark for run in positions for mark in leader.outcomes.marks(*run, of_all=True))
-    failures = sorted({mark.lsn for mark in marks if mark.is_failure})
-    if _LSN_BYTES * len(failures) > leader.transaction_bytes:
-        raise InvalidArgument(
-            f"the key's events have {len(failures)} recorded failures in topic"
-            f" {leader.id.topic!r}, too many for one log record; raise segment_bytes"
-        )
-    return failures
 
 
 async def _write(leader: Partition, erasure: Erasure, request_id: bytes = b"") -> Counts:

@@ -37,7 +37,7 @@ class Finished(NamedTuple):
 
     @property
     def outcome(self) -> JobOutcome:
-        """The status in the words of version 0.11.0, whose "retrying" includes the next attempt."""
+        """The coarser form of the status, whose "retrying" includes the next attempt."""
         if self.status in {"waiting", "running"} and self.failure is not None:
             return "retrying"
         return cast("JobOutcome", STATUSES[self.status].outcome)

@@ -14,7 +14,6 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
-from chronosdb.raft import FeatureLevel
 from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
 from chronosdb.sched.group import GIVEN_UP
 from chronosdb.wire.choices import JobStatus, OutcomeState
@@ -99,7 +98,7 @@ def status_of(
     # Compaction keeps an event without the records of its notes.
     is_forgotten = not marks and position < leader.events.compacted_end
     is_early = any(mark.is_early_ack for mark in latest)
-    if is_forgotten or is_early or leader.feature_level < FeatureLevel.V8:
+    if is_forgotten or is_early:
         return "unknown"
     return "succeeded"
 

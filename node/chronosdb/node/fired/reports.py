@@ -28,7 +28,6 @@ from chronosdb.node.partition.views.early_acks import Runner
 from chronosdb.node.partition.views.outcomes import Mark
 from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.raft import FeatureLevel
 from chronosdb.sched import Lease, Run, RunSet
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict, InvalidArgument, Overloaded
@@ -85,7 +84,7 @@ class Reports:
         is_batch = sum(stop - start for start, stop, _ in held) > _EARLY_JOBS
         if is_batch and request.is_early:
             raise InvalidArgument(f"a transaction acks at most {_EARLY_JOBS} jobs early")
-        if worker is None or leader.feature_level < FeatureLevel.V9 or (is_early and is_batch):
+        if worker is None or (is_early and is_batch):
             return []
         # A worker that has promised no report may never send one.
         status = "running" if request.is_early else "unknown" if is_early else "succeeded"
@@ -188,10 +187,8 @@ class _Report:
                 attempts.ended(self.worker, (*_run(one), lease), one.ended_as)
         attempts.report(self.worker, timed, outcome)
 
-    def _storable(self, one: m.Reported) -> m.Reported | None:
-        """Return an attempt as this cluster can store it."""
-        if self._leader.feature_level < FeatureLevel.V9:
-            return one.before_level_9()
+    def _storable(self, one: m.Reported) -> m.Reported:
+        """Return an attempt without its result, if that does not fit in a record."""
         most = max(0, self._group.host.record_bytes - _SPARE_BYTES)
         if 4 * len(one.result_json) > most and len(one.result_json.encode()) > most:
             return one.without_result(f"the node's segment_bytes allows only {most} bytes")
@@ -199,8 +196,7 @@ class _Report:
 
     def _note_of(self, reported: m.Reported) -> FailureNote | None:
         """Return the note that an attempt needs, if any."""
-        if (one := self._storable(reported)) is None:
-            return None
+        one = self._storable(reported)
         marks = self._marks.get(one.position)
         last = deciding_mark(marks or ())
         if one.ended_as == "running":  # Unless this is its ack, its worker has come back.
@@ -239,9 +235,6 @@ class _Report:
         """Queue an attempt's note, with its ack if that is due."""
         group = self._group
         run = _run(one)
-        if note is not None and self._leader.feature_level < FeatureLevel.V9:
-            self._add_older_note(note, writes)
-            note = None
         lease = self._lease(one)
         for *_, later in group.leases.leases(*run) if note and note.outcome else ():
             if later.attempt > one.attempt and (
@@ -253,14 +246,6 @@ class _Report:
             group.ack([run], writes.add(), member=member, timings=None, note=note)
         elif note is not None:
             group.add_note(note, writes.add())
-
-    def _add_older_note(self, note: FailureNote, writes: AllOutcomes) -> None:
-        """Log a failure in a record of its own, which is all that older replicas can read."""
-        host = self._group.host
-        is_wanted = note.outcome != "succeeded" and host.failures.is_enabled()
-        if is_wanted and host.committer.has_space():
-            outcome = note.outcome if self._leader.feature_level >= FeatureLevel.V8 else ""
-            host.failures.submit(self._group.saved, replace(note, outcome=outcome), writes.add())
 
     def _lease(self, one: m.Reported) -> Lease | None:
         """Return the lease of a reported attempt, which the parent holds if its event has moved."""
@@ -300,7 +285,7 @@ def _has_ended(one: m.Reported, last: Mark) -> bool:
     if last.noted[0] != one.attempt or last.outcome not in ENDINGS:
         return False
     is_bare_success = last.outcome == "succeeded" and not last.has_result
-    if one.ended_as in FAILED_OUTCOMES:  # Version 0.11.0 lets a worker correct itself in this way.
+    if one.ended_as in FAILED_OUTCOMES:  # A worker may correct itself in this way.
         return not (is_bare_success or last.outcome in FAILED_OUTCOMES)
     return not (is_bare_success and one.result_json)
 

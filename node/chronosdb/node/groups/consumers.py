@@ -27,7 +27,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.locks import KeyedLock
-from chronosdb.raft import ClusterView, FeatureLevel
+from chronosdb.raft import ClusterView
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -74,13 +74,7 @@ class Consumers:
     """The consumer groups that have members connected to this node."""
 
     def __init__(self, broker: Broker, owners: Owners, grace_ms: int, reconnect_ms: int) -> None:
-        self.grace_rules = GraceRules(
-            grace_ms,
-            reconnect_ms,
-            is_enabled=lambda: broker.feature_level >= FeatureLevel.V4,
-            keeps_rates=lambda: broker.feature_level >= FeatureLevel.V5,
-            names_pulled=lambda: broker.feature_level >= FeatureLevel.V6,
-        )
+        self.grace_rules = GraceRules(grace_ms, reconnect_ms)
         #: The members that have left the node's pings unanswered, as an ordered set.
         self.silent: dict[Subscription, None] = {}
         self._broker = broker

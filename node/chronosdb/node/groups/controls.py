@@ -15,11 +15,10 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.leaders import request_leaders
 from chronosdb.node.groups.priority_topics import exemption, is_exemption, queue_topic
 from chronosdb.node.groups.reports import GroupKey
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.raft import KEY_CONTROLS, FeatureLevel, GroupInfo, PauseGroup, UpdateGroup
+from chronosdb.raft import KEY_CONTROLS, GroupInfo, PauseGroup, UpdateGroup
 from chronosdb.wire.errors import InvalidArgument, Overloaded
 from chronosdb.wire.messages import GroupControls
 
@@ -30,12 +29,6 @@ _RATE_SCALE: Final = 10**9
 #: What the priorities of a queue take from it.
 _INHERITED: Final = frozenset({"rate", "concurrency", "history"})
 _RECONNECT: Final = "reconnect_grace_ms"
-#: The settings that were added later, with their feature levels and what an error calls them.
-_LEVELS: Final = {
-    **dict.fromkeys(sorted(KEY_CONTROLS), (FeatureLevel.V4, "a limit per key")),
-    _RECONNECT: (FeatureLevel.V5, f"a group's own {_RECONNECT}"),
-    "history": (FeatureLevel.V8, "a group's history"),
-}
 #: Time allowed for creating a group in all partitions, including failovers.
 _CREATE_TIMEOUT_S: Final = 8.0
 
@@ -89,7 +82,7 @@ def _queue_of(info: GroupInfo, groups: Mapping[GroupKey, GroupInfo]) -> GroupInf
 class ControlAdmin:
     """Idempotent changes of groups. Each returns once all reachable nodes have the change.
 
-    Every method raises NotFound for an unknown topic, and Conflict below feature level 2.
+    Every method raises NotFound for an unknown topic.
     """
 
     def __init__(
@@ -117,7 +110,7 @@ class ControlAdmin:
         """
         settings = {} if handler_rate is None else {"handler_rate": handler_rate}
         check_controls(settings)
-        await self._catch_up("creating a group")
+        await self._catch_up()
         await self._broker.ensure_dead_letter_topic(topic)
         known = self._metadata.view.groups.get((topic, group))
         mode = mode or (known.mode if known else "shared")
@@ -134,13 +127,13 @@ class ControlAdmin:
         """Stop deliveries to a group. Raises Conflict for a Kafka group."""
         if is_exemption(reason):
             raise InvalidArgument(f"the reason {reason!r} is reserved: use other words")
-        await self._catch_up("pausing a group")
+        await self._catch_up()
         await self._end_exemptions(topic, group)
         return await self._change(PauseGroup(topic, group, True, reason), f"paused: {reason!r}")
 
     async def resume(self, topic: str, group: str) -> GroupControls:
         """Continue deliveries to a group. Raises Conflict for a Kafka group."""
-        await self._catch_up("resuming a group")
+        await self._catch_up()
         info = self._broker.group(topic, group)
         queue = _queue_of(info, self._broker.all_groups)
         command = PauseGroup(topic, group, paused=False)
@@ -162,12 +155,7 @@ class ControlAdmin:
             Conflict: it is a Kafka group, or gets a limit per key and is not fair.
         """
         check_controls(settings, reset)
-        await self._catch_up("updating a group")
-        for name, (level, feature) in _LEVELS.items():
-            if name in settings:
-                require_level(self._metadata.view, level, feature)
-            elif self._metadata.view.feature_level < level:  # No group has one to remove.
-                reset = [one for one in reset if one != name]
+        await self._catch_up()
         changes = {k: round(v * _RATE_SCALE if k in RATES else v) for k, v in settings.items()}
         if "backoff_ms" in changes:
             stored = self._broker.group(topic, group).controls
@@ -188,10 +176,9 @@ class ControlAdmin:
             if is_covered and is_exemption(info.pause_reason):
                 await self._change(PauseGroup(name, group, paused=False), "paused with its queue")
 
-    async def _catch_up(self, action: str) -> None:
-        """Read the latest metadata, and check that the cluster's feature level suffices."""
-        view = await self._metadata.read() if self._fanout.has_peers else self._metadata.view
-        require_level(view, FeatureLevel.V2, action)
+    async def _catch_up(self) -> None:
+        if self._fanout.has_peers:
+            await self._metadata.read()
 
     async def _change(self, command: PauseGroup | UpdateGroup, what: str) -> GroupControls:
         before = self._in_force(command.topic, command.group)

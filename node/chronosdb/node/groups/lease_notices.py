@@ -12,7 +12,7 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.replication.assignment import LeaseView
 from chronosdb.node.runtime.concurrency.signal import Signal
 
-#: Each notice leads to one lookup, and clients up to 0.9.0 ask another node only in every fifth.
+#: Each notice leads to one lookup.
 _INTERVAL_S: Final = 0.5
 #: The pace of the notices. The node may have lost its lease because it is overloaded.
 _BATCH: Final = 50

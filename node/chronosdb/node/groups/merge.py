@@ -31,13 +31,9 @@ def _summary(info: GroupMetadata, parts: Sequence[GroupPart], unknown: int) -> G
         sum(part.lag for part in parts),
         unknown,
         controls_of(info),
-        _total([part.leased for part in parts]),
-        _total([part.retrying for part in parts]),
+        sum(part.leased for part in parts),
+        sum(part.retrying for part in parts),
     )
-
-
-def _total(counts: Sequence[int | None]) -> int | None:
-    return None if None in counts else sum(filter(None, counts))
 
 
 def consumed(parts: Iterable[GroupParts]) -> list[str]:
@@ -83,6 +79,6 @@ def _member(number: int, rows: Sequence[GroupMember]) -> GroupMember:
         sum(row.credits for row in rows),
         sum(row.leased for row in rows),
         rows[0].member,
-        max(row.host for row in rows),  # A node of an earlier version reports none.
-        max(row.pid for row in rows),
+        rows[0].host,
+        rows[0].pid,
     )

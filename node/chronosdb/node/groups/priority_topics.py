@@ -4,7 +4,7 @@ A node needs to know them, because a queue's pause and limits also apply to its 
 
 A priority can be resumed while its queue stays paused. The metadata has no field for that, so it is
 stored as an *exemption*: a pause of the priority whose reason names the time of the queue's pause. It
-has no effect on any other pause of the queue. A node of 0.7.0 leaves such a priority paused.
+has no effect on any other pause of the queue.
 """
 
 import re

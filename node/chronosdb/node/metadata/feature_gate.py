@@ -1,16 +1,16 @@
 """Refuses requests that need a format which some node may be unable to read."""
 
-from chronosdb.raft import ClusterView, FeatureLevel
+from chronosdb.raft import OLDEST_LEVEL, ClusterView
 from chronosdb.wire.errors import Conflict
 
 
-def require_level(view: ClusterView, level: FeatureLevel, action: str) -> None:
+def require_level(view: ClusterView, level: int, action: str) -> None:
     """Check that the cluster has been upgraded to feature level `level`.
 
     Raises:
         Conflict: the level is too low. The message names `action`, the refused operation.
     """
-    if view.feature_level < level:
+    if level > OLDEST_LEVEL and view.feature_level < level:
         raise Conflict(
             f"{action} needs feature level {level}, but the cluster is at level"
             f" {view.feature_level}: upgrade every node, then run `chronos cluster upgrade finalize`",

@@ -40,7 +40,6 @@ from chronosdb.raft import (
     ClusterView,
     Command,
     EnrollNode,
-    FeatureLevel,
     Message,
     MetadataFailedError,
     Noop,
@@ -510,7 +509,7 @@ class Metadata:
         """Wait briefly until every reachable node's metadata is as current as this node's."""
         cluster = self._cluster
         index = self.applied_index.to_bytes(8, "big")
-        if cluster is None or self.view.feature_level < FeatureLevel.V1:
+        if cluster is None:
             return
 
         async def wait_for(node: str) -> None:

@@ -215,9 +215,7 @@ class Finalizer:
         assert self._cluster is not None
         try:
             with trio.fail_after(_PIN_TIMEOUT_S):
-                error = await self._cluster.calls.request(
-                    node, _PIN_METHOD, bytes([level])
-                )
+                error = await self._cluster.calls.request(node, _PIN_METHOD, bytes([level]))
         except RpcFailed, trio.TooSlowError:
             raise Timeout(f"node {node} did not confirm the new feature level; try again") from None
         if error:

@@ -10,7 +10,6 @@ import trio
 from msgspec import Struct
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.timeline import percentile
 from chronosdb.node.partition.stored.due import Int64s
@@ -18,7 +17,6 @@ from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages.reports import FAILED_OUTCOMES
 
@@ -111,7 +109,6 @@ class Histories:
 
     async def read(self, topics: list[int] | None) -> History:
         """Return the cluster's history of the topics with these ids, or of all."""
-        require_level(self._metadata.view, FeatureLevel.V2, "the history")
         responses = await self._fanout.request_all(f.ReportHistory(topics), f.HistoryReport)
         reports = [one for one in responses.values() if isinstance(one, f.HistoryReport)]
         now_ms = self._now_ms()

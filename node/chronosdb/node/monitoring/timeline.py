@@ -12,14 +12,13 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.timeline_report import TimelineReporter, axes_at
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.writing.counters import LATENESS_MS
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.wire import messages as m
 
 #: How long a collection is reused.
@@ -72,9 +71,7 @@ class Timelines:
         fanout.serve(f.ReportTimeline, TimelineReporter(broker).report)
 
     async def read(self, is_visible: Callable[[str], bool]) -> m.Timeline:
-        """Return the timeline of the visible topics. Raises Conflict during a rolling upgrade."""
-        if self._fanout.has_peers:
-            require_level(self._metadata.view, FeatureLevel.V1, "the timeline")
+        """Return the timeline of the visible topics."""
         async with self._collecting:
             if trio.current_time() - self._collected_s >= _FRESH_S:
                 await self._collect()

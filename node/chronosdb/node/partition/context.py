@@ -1,6 +1,5 @@
 """What a partition needs to know about its node and cluster before it can serve."""
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from chronosdb.node.partition.ancestry import Ancestry
@@ -16,8 +15,6 @@ class PartitionContext:
     No field has a default, so that a caller cannot forget one.
     """
 
-    #: Returns the cluster's feature level, which decides the kinds of record that may be written.
-    feature_level: Callable[[], int]
     #: When the topic was created, or 0 if that is unknown. It helps to tell which clock is wrong.
     created_ms: int
     #: The last occasion on which the log may have lost committed records.

@@ -54,7 +54,6 @@ def maintenance(
         state,
         identity,
         ancestry=lambda: context().ancestry,
-        feature_level=lambda: context().feature_level(),
         shared=shared,
         lock=lock,
         rewriting=rewriting,

@@ -130,7 +130,6 @@ class OpenPartition:
             self.env.clock.now_ms(),
             self.timer_memory,
             watch=self.env.disk_watch,
-            feature_level=self.context(identity).feature_level,
         )
         try:
             end_lsn = log.end_lsn if committed_lsn is None else min(committed_lsn, log.end_lsn)

@@ -154,7 +154,6 @@ class Partition:
             counters=counters,
             limits=Limits(identity.topic, options.max_delay_ms, options.max_pending),
             name=name,
-            feature_level=context.feature_level,
             created_ms=context.created_ms,
             replication=replication,
         )
@@ -306,11 +305,6 @@ class Partition:
     def has_open_writes(self) -> bool:
         """Whether any proposal has yet to be committed or refused."""
         return self._committer.has_unanswered
-
-    @property
-    def feature_level(self) -> int:
-        """The level whose records every replica can read."""
-        return self._committer.feature_level()
 
     def submit(self, proposal: Proposal) -> None:
         """Queue a change to the log. The proposal's callbacks get the outcome.
@@ -598,8 +592,7 @@ class Partition:
 
         With no roster at all, the next leader would have to assume that any event may be leased.
         """
-        if self.deliveries.grace_rules.is_enabled():
-            self._committer.submit(proposals.roster(None, RosterChange(name), ignore))
+        self._committer.submit(proposals.roster(None, RosterChange(name), ignore))
 
     def reset_group(self, name: str, position: int, outcome: Outcome) -> None:
         """Move a consumer group's cursor to `position`, a sequence number in delivery order.

@@ -24,7 +24,6 @@ from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.partition.writing.changes import CancelManyProposal
 from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import ViewsCorrupt
 from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
 from chronosdb.wire.tasks import task_of
@@ -203,9 +202,8 @@ async def cancel(
 
     A `cancel_id` is logged with the cancels, so that they can be undone; see `cancel_results`.
     """
-    stores_results = partition.feature_level >= FeatureLevel.V4
-    has_id = stores_results and cancel_id is not None
-    is_repeat = stores_results and after is None and await _repeats_key(partition, wanted)
+    has_id = cancel_id is not None
+    is_repeat = after is None and await _repeats_key(partition, wanted)
     found = await page(partition, wanted, after, limit)
     if dry_run or not (found.rows.size or is_repeat):
         return Cancelled(found.rows.size, found.next, has_id)
@@ -213,7 +211,7 @@ async def cancel(
         CancelManyProposal,
         found.rows.offsets,
         range(wanted.start_ms, wanted.end_ms),
-        cancel_id=cancel_id if has_id else None,
+        cancel_id=cancel_id,
         repeated_key=wanted.key if is_repeat else None,
     )
     if found.rows.size > _STEP_MIN:

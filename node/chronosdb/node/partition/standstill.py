@@ -2,7 +2,7 @@
 
 The partition delivers nothing more, logs which events are running, and then stops writing, which is
 called *sealing* it. The running events become loans (`views/loans.py`). Only leases that the next
-leader could not resume must end first, as must all below feature level 6.
+leader could not resume must end first.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,7 +16,6 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.proposals import WriteProposal, ignore
-from chronosdb.raft import FeatureLevel
 from chronosdb.sched import RunSet
 from chronosdb.wire.errors import ChronosError
 
@@ -98,8 +97,7 @@ class Standstill:
 
     def _loans(self, group: Group) -> RunSet | None:
         """Return a group's running events, or None if they must end before the split."""
-        may_lend = self._may_lend and self._committer.feature_level() >= FeatureLevel.V6
-        if group.queue.leased and not may_lend:
+        if group.queue.leased and not self._may_lend:
             return None
         return group.grace.resumable()
 

@@ -15,7 +15,7 @@ from chronosdb.node.peers.frames import FRAME_BYTES_MAX
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
-from chronosdb.raft import ClusterView, FeatureLevel, NodeState, RaftError
+from chronosdb.raft import ClusterView, NodeState, RaftError
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
@@ -98,7 +98,7 @@ class Fanout:
             _check_size(envelope)
             body = None
             try:
-                if bundled and self._view().feature_level >= FeatureLevel.V8:
+                if bundled:
                     body = await self._calls.request_bundled(node, "request", envelope, within_s)
                 else:
                     with trio.move_on_after(within_s):

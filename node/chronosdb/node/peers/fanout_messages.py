@@ -58,7 +58,7 @@ Limit: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
 
 
 class PublishOccurrence(m.Call[m.Done], frozen=True, array_like=True, tag=200):
-    """Publish events of schedules; one below feature level 2. Only the Raft leader sends it."""
+    """Publish events of schedules. Only the Raft leader sends it."""
 
     topic: Name
     partition: PartitionId
@@ -80,9 +80,8 @@ class GroupPart(Struct, frozen=True, array_like=True):
     name: str
     members: list[str]
     lag: int
-    #: None from a release before 0.4.0.
-    leased: int | None = None
-    retrying: int | None = None
+    leased: int
+    retrying: int
 
 
 class GroupParts(Message, frozen=True, array_like=True, tag=202):
@@ -157,7 +156,7 @@ class GroupEnded(Message, frozen=True, array_like=True, tag=208):
 class ForwardPublish(m.Call[m.Published], frozen=True, array_like=True, tag=209):
     """Forward a client's validated events to their partition's leader.
 
-    The older `Publish` between nodes ignores `acks` and returns no offsets.
+    Unlike this, a `Publish` between nodes ignores `acks` and returns no offsets.
     """
 
     topic: Name
@@ -222,9 +221,6 @@ class RetryLetters(m.Call[m.DeadLettersRetried], frozen=True, array_like=True, t
 class ListLastLetters(m.Call[m.DeadLettersPage], frozen=True, array_like=True, tag=392):
     """Request the last dead letters below position `before`. The page's `next` is the next bound."""
 
-    level = 2
-    feature = "listing the newest dead letters first"
-
     topic: Name
     partition: PartitionId
     before: Count | None
@@ -278,14 +274,12 @@ class FindEvents(m.Call[EventsFound], frozen=True, array_like=True, tag=238):
     Each row is looked for only in its home partition if `at_home`, and otherwise only elsewhere.
     """
 
-    level = 2
-
     topic: Name
     partition_count: ChosenOf
     partitions: Partitions
     batch: memoryview
     at_home: bool
-    #: Whether the rows have their content, which `ended` then compares. Older nodes ignore this.
+    #: Whether the rows have their content, which `ended` then compares.
     is_whole: bool = False
 
 
@@ -304,7 +298,7 @@ class KafkaAddress(Message, frozen=True, array_like=True, tag=261):
 class ReportWebhooks(Message, frozen=True, array_like=True, tag=440):
     """Request the status of the webhooks that a node sends. Response: `WebhookReport`."""
 
-    #: The topic and group of the only one that is needed. Older nodes ignore this.
+    #: The topic and group of the only one that is needed.
     only: tuple[Name, Name] | None = None
 
 
@@ -371,7 +365,7 @@ class ReadOffsets(Message, frozen=True, array_like=True, tag=271):
 
 
 class OfferKafkaGroup(Message, frozen=True, array_like=True, tag=278):
-    """Pass a group to its next coordinator. Response: `Done`; an older node fails the request."""
+    """Pass a group to its next coordinator. Response: `Done`."""
 
     group: Name
     #: See `Membership.hand_over`.
@@ -409,8 +403,6 @@ class RunsChecked(Message, frozen=True, array_like=True, tag=291):
 class CheckRuns(m.Call[RunsChecked], frozen=True, array_like=True, tag=290):
     """Ask which events of schedules are unfinished."""
 
-    level = 2
-
     topic: Name
     partition: PartitionId
     ids: Annotated[list[str], Meta(max_length=1024)]
@@ -425,8 +417,6 @@ class LetterFound(Message, frozen=True, array_like=True, tag=342):
 
 class FindLetter(m.Call[LetterFound], frozen=True, array_like=True, tag=341):
     """Ask a partition of a dead-letter topic what became of a letter."""
-
-    level = 2
 
     topic: Name
     partition: PartitionId
@@ -444,26 +434,22 @@ class KeyErased(Message, frozen=True, array_like=True, tag=455):
 class EraseKey(m.Call[KeyErased], frozen=True, array_like=True, tag=454):
     """Erase a page of a key's events in one partition, from `offset` on."""
 
-    level = 2
-
     topic: Name
     partition: PartitionId
     key: m.Key
     offset: Count
     dry_run: bool
-    #: With a token, which needs level 5, the response counts all pages so far that had it.
+    #: With a token, the response counts all pages so far that had it.
     token: bytes = b""
 
 
 class EraseCopies(m.Call[m.Done], frozen=True, array_like=True, tag=456):
     """Erase a key's effects from the transactions that a partition has relayed, or will."""
 
-    level = 2
-
     topic: Name
     partition: PartitionId
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
-    #: The topics for which effects that still wait are erased too; none below feature level 3.
+    #: The topics for which effects that still wait are erased too.
     waiting_for: list[Name] = msgspec.field(default_factory=list)
 
 
@@ -475,8 +461,6 @@ class SourcesFound(Message, frozen=True, array_like=True, tag=462):
 
 class FindSources(m.Call[SourcesFound], frozen=True, array_like=True, tag=461):
     """Ask a node which of the partitions that it leads hold effects that wait for these topics."""
-
-    level = 3
 
     topics: list[Name]
 
@@ -490,8 +474,6 @@ class ErasuresLocated(Message, frozen=True, array_like=True, tag=458):
 
 class LocateErasures(m.Call[ErasuresLocated], frozen=True, array_like=True, tag=457):
     """Ask a partition for its last erasure, and for the partitions that relayed effects to it."""
-
-    level = 2
 
     topic: Name
     partition: PartitionId
@@ -541,8 +523,6 @@ class QuotaGranted(Message, frozen=True, array_like=True, tag=373):
 class AskQuota(m.Call[QuotaGranted], frozen=True, array_like=True, tag=372):
     """Give up a share of a group's limits, and ask for a new one; see `chronosdb.sched.Demand`."""
 
-    level = 2
-
     topic: Name
     group: Name
     node: Name
@@ -550,7 +530,7 @@ class AskQuota(m.Call[QuotaGranted], frozen=True, array_like=True, tag=372):
     leased: Count
     wanted: Count
     unused: Count
-    #: The node's `chronosdb.sched.Census`. Nodes up to 0.11.0 send none.
+    #: The node's `chronosdb.sched.Census`.
     epochs: Count = 0
     is_complete: bool = False
 
@@ -598,29 +578,29 @@ _NodeRequest: TypeAlias = (
     | m.PauseSchedule
     | m.DeleteSchedule
     | m.TriggerSchedule
-    | ChangeScheduleAs  # Needs feature level 1.
+    | ChangeScheduleAs
     | ListGroupParts
     | LockGroup
     | UnlockGroup
     | ResetCursors
     | EndGroup
-    | BeginGroup  # Needs feature level 2.
-    | ReportRemoval  # Needs feature level 2.
-    | FindSources  # Needs feature level 3.
+    | BeginGroup
+    | ReportRemoval
+    | FindSources
     | FindEvents
     | m.LocateKey
-    | FindRepeats  # Needs feature level 6.
+    | FindRepeats
     | ReadNode
-    | ReportTimeline  # Needs feature level 1.
-    | ReportHistory  # Needs feature level 2.
-    | GetKafkaAddress  # Needs feature level 1.
-    | ReportWebhooks  # Needs feature level 2.
+    | ReportTimeline
+    | ReportHistory
+    | GetKafkaAddress
+    | ReportWebhooks
     | StatelessRequest
-    | WriteOffsets  # Needs feature level 1.
-    | ReadOffsets  # Needs feature level 1.
+    | WriteOffsets
+    | ReadOffsets
     | OfferKafkaGroup
-    | NoteEnd  # Needs feature level 9.
-    | SurveySplit  # Needs feature level 5.
+    | NoteEnd
+    | SurveySplit
 )
 _NodeResponse: TypeAlias = (
     m.Done

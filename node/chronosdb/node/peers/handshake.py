@@ -29,9 +29,9 @@ from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wire.unreadable import UNREADABLE
 
 PROTOCOL: Final = "chronosdb-peer/1"
-#: Opens a tunnel. An older node refuses it, and so does not take it for the peer's new connection.
+#: Opens a tunnel. The acceptor does not take it for the peer's new connection.
 TUNNEL_PROTOCOL: Final = "chronosdb-relay/1"
-#: Opens the second connection of a link, for large calls. From feature level 8.
+#: Opens the second connection of a link, for large calls.
 BULK_PROTOCOL: Final = "chronosdb-bulk/1"
 NONCE_BYTES: Final = 32
 _PROOF_BYTES: Final = 32
@@ -88,7 +88,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     receiver: _Name
     directory_id: _Id
     nonce: _Nonce
-    #: The highest feature level that the sender supports. The first release omits it.
+    #: The highest feature level that the sender supports. A sender that omits it is refused.
     level: _Level = 0
     #: The directory id under which the receiver is enrolled; empty if the sender knows none.
     expected: _Id = ""
@@ -99,7 +99,7 @@ class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
 
     directory_id: _Id
     nonce: _Nonce
-    #: The highest feature level that the sender supports. The first release omits it.
+    #: The highest feature level that the sender supports. A sender that omits it is refused.
     level: _Level = 0
 
 

@@ -1,4 +1,4 @@
-"""Peer messages for Kafka's producers. All of them need at least feature level 2."""
+"""Peer messages for Kafka's producers."""
 
 from typing import Annotated, NamedTuple, TypeAlias
 
@@ -33,8 +33,6 @@ class Numbering(NamedTuple):
 class HoldItems(m.Call[m.Done], frozen=True, array_like=True, tag=273):
     """Add records or offsets to a producer's open transaction, at its coordinator."""
 
-    level = 2
-
     topic: Name
     partition: PartitionId
     key: ProducerKey
@@ -55,8 +53,6 @@ class Unstable(Message, frozen=True, array_like=True, tag=275):
 class FindUnstable(m.Call[Unstable], frozen=True, array_like=True, tag=274):
     """Ask a coordinator which of a group's offsets in the topic `consumed` may still change."""
 
-    level = 2
-
     topic: Name
     partition: PartitionId
     consumed: Name
@@ -71,8 +67,6 @@ class ItemsApplied(Message, frozen=True, array_like=True, tag=277):
 
 class RelayItems(m.Call[ItemsApplied], frozen=True, array_like=True, tag=276):
     """Apply consecutive outbox entries of committed transactions, each with its serial."""
-
-    level = 2
 
     topic: Name
     partition: PartitionId
@@ -91,8 +85,6 @@ class RepeatsFound(Message, frozen=True, array_like=True, tag=590):
 
 class FindRepeats(m.Call[RepeatsFound], frozen=True, array_like=True, tag=589):
     """Look for a producer's records in partitions that the receiving node leads."""
-
-    level = 6
 
     topic: Name
     partition_count: ChosenOf

@@ -42,8 +42,7 @@ from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.node.runtime.network.streams import Dial, Stream
-from chronosdb.raft import FeatureLevel
-from chronosdb.wire.errors import Conflict, ConnectionLost
+from chronosdb.wire.errors import ConnectionLost
 
 logger = logging.getLogger(__name__)
 
@@ -232,7 +231,6 @@ class Link:
         """Open a further connection to the peer, for one relayed client.
 
         Raises:
-            Conflict: the peer is too old for that.
             ConnectionLost: the attempt failed.
         """
         try:
@@ -240,8 +238,6 @@ class Link:
                 async with self._opening:
                     return await self._open_tunnel()
         except (OSError, BadFrame, Refused, trio.TooSlowError, trio.BrokenResourceError) as error:
-            if isinstance(error, Refused) and error.refusal is Refusal.PROTOCOL:
-                raise Conflict(f"node {self._peer} is too old for relayed clients") from None
             why = str(error) or "it did not answer"
         raise ConnectionLost(
             f"node {self._context.me.node_id} cannot connect to node {self._peer}: {why}"
@@ -291,9 +287,7 @@ class Link:
             return await self._serve(main, bulk)
 
     async def _open_bulk(self, streams: AsyncExitStack, secret: bytes) -> _Connection | None:
-        """Open the bulk connection, unless the peer is too old or the network allows only one."""
-        if self._context.validator.levels[self._peer] < FeatureLevel.V8:
-            return None
+        """Open the bulk connection, unless the network allows only one."""
         try:
             return await self._open(streams, self._redial or self._dial, secret, BULK_PROTOCOL)
         except _NotOpened as problem:

@@ -7,7 +7,7 @@ import msgspec
 
 from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.peers.handshake import PeerValidator, Refusal
-from chronosdb.raft import NodeInfo
+from chronosdb.raft import OLDEST_LEVEL, NodeInfo
 from chronosdb.wal import Disk
 
 _FORMAT: Final = 1
@@ -29,7 +29,7 @@ class PeerList(PeerValidator):
     def __init__(self, members: Mapping[str, PeerInfo]) -> None:
         self.members = members
         #: Peers that do not support this feature level are refused.
-        self.required_level = 0
+        self.required_level: int = OLDEST_LEVEL
         #: The feature level that each peer supported at its last handshake.
         self.levels: dict[str, int] = {}
 

@@ -4,7 +4,7 @@ A response can be lost with its connection, so a failed request has an unknown o
 safe to retry. The caller sets the deadline. A small call may overtake a large one.
 
 Small requests that come in large numbers can be *bundled*: those of one turn share a frame, and so
-do their responses. Each is still served and answered by itself. Bundles need feature level 8.
+do their responses. Each is still served and answered by itself.
 """
 
 import operator

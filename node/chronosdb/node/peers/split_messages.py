@@ -1,4 +1,4 @@
-"""The peer messages of a split. They need feature level 5, and those about loans level 6."""
+"""The peer messages of a split."""
 
 from typing import Annotated, Literal
 
@@ -87,7 +87,7 @@ class EndedLoan(Struct, frozen=True, array_like=True):
     reason: Reason = ""
     error: ErrorTrace | None = None
     worker: WorkerInfo | None = None
-    #: The reason for the log of repeats, if `how` is too coarse. Nodes below 0.10.0 ignore this.
+    #: The reason for the log of repeats, if `how` is too coarse.
     reported_as: str = ""
 
 
@@ -99,8 +99,6 @@ class LoansEnded(Message, frozen=True, array_like=True, tag=587):
 
 class AskLoans(Call[LoansEnded], frozen=True, array_like=True, tag=586):
     """Ask a parent partition what became of lent events. It waits briefly for one to end."""
-
-    level = 6
 
     topic: Name
     partition: PartitionId
@@ -114,8 +112,6 @@ class AskLoans(Call[LoansEnded], frozen=True, array_like=True, tag=586):
 class PassAck(Call[Done], frozen=True, array_like=True, tag=588):
     """Pass on an ack that has reached a parent partition without a lease; see `AskLoans`."""
 
-    level = 6
-
     topic: Name
     partition: PartitionId
     partitions: Count
@@ -126,8 +122,6 @@ class PassAck(Call[Done], frozen=True, array_like=True, tag=588):
 
 class EraseLoans(Call[Done], frozen=True, array_like=True, tag=591):
     """Have a parent end its leases on lent events that are being erased; see `AskLoans`."""
-
-    level = 6
 
     topic: Name
     partition: PartitionId

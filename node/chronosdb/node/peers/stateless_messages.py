@@ -1,7 +1,4 @@
-"""Peer messages for clients that keep no connection to partition leaders, such as HTTP clients.
-
-All of them need feature level 1.
-"""
+"""Peer messages for clients that keep no connection to partition leaders, such as HTTP clients."""
 
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
@@ -56,10 +53,9 @@ class Pull(Message, frozen=True, array_like=True, tag=240):
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     limit: Annotated[int, Meta(ge=0, le=MAX_PULL_EVENTS)]
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
-    #: The process that gets the events. Nodes below 0.4.0 ignore this.
+    #: The process that gets the events.
     worker: m.WorkerInfo | None = None
-    #: Whether the worker claims suspects, and starts or releases other events at once. This and
-    #: the next field need feature level 4.
+    #: Whether the worker claims suspects, and starts or releases other events at once.
     cooperative: bool = False
     serial: Serial | None = None
 
@@ -81,20 +77,19 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     verdict: Verdict
     ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None
     reason: Reason
-    #: Whether a nack counts towards `max_attempts`. False needs feature level 2.
+    #: Whether a nack counts towards `max_attempts`.
     counts: bool = True
     error: m.ErrorTrace | None = None
-    #: Whether a nack's `ms` is only a minimum, beside the backoff. Nodes below 0.4.0 ignore this.
+    #: Whether a nack's `ms` is only a minimum, beside the backoff.
     at_least: bool = False
-    #: Makes a nack that does not count into a release, which records no failure. Nodes below 0.4.0
-    #: ignore this, and the next field.
+    #: Makes a nack that does not count into a release, which records no failure.
     release: Literal["unstarted", "interrupted"] | None = None
     #: If given, a lease that another worker has pulled counts as lost. Its ack is still applied.
     worker: m.WorkerInfo | None = None
     #: As in `Pull`, and whether an extension also claims the events.
     cooperative: bool = False
     claims: bool = False
-    #: What a nack is reported as, if its job has not failed. Nodes below 0.10.0 ignore this.
+    #: What a nack is reported as, if its job has not failed.
     reported_as: Literal["unstarted", "interrupted"] | None = None
 
 
@@ -106,7 +101,7 @@ class LeasesLost(Message, frozen=True, array_like=True, omit_defaults=True, tag=
 
 
 class ExtendLeases(Message, frozen=True, array_like=True, tag=690):
-    """Extend leases of several partitions. This needs feature level 7. Response: `LeasesExtended`."""
+    """Extend leases of several partitions. Response: `LeasesExtended`."""
 
     topic: Name
     group: Name
@@ -142,7 +137,7 @@ class WatchLeases(Message, frozen=True, array_like=True, tag=692):
 
 
 class AskLeaseNews(Message, frozen=True, array_like=True, tag=693):
-    """Ask a leader about the pulled events of some groups. This needs feature level 7."""
+    """Ask a leader about the pulled events of some groups."""
 
     groups: Annotated[list[tuple[Name, Name]], Meta(max_length=MAX_LEASE_WATCHES)]
 
@@ -184,7 +179,7 @@ class RescheduleWhere(m.Call[RescheduledWhere], frozen=True, array_like=True, ta
 
 
 class ChangeAt(m.Call[m.Changed], frozen=True, array_like=True, tag=660):
-    """Change the one event at an offset, and no other of its id. A node below 0.8.0 refuses this.
+    """Change the one event at an offset, and no other of its id.
 
     The outcome is "not_found" if that event has another id or `key`, or has no retry to make due.
     """

@@ -14,7 +14,7 @@ from chronosdb.wire.messages.tasks import TaskName
 MAX_RESULTS: Final = 2048
 MAX_TALLY_EVENTS: Final = 100_000
 
-#: The coarser form of a job's status that version 0.11.0 introduced; see `wire/statuses.py`.
+#: The coarser form of a job's status; see `wire/statuses.py`.
 JobOutcome: TypeAlias = Literal[
     "failed",
     "retrying",
@@ -31,9 +31,6 @@ JobOutcome: TypeAlias = Literal[
 class RescheduleByTask(RescheduleWhere, frozen=True, array_like=True, tag=874):
     """Do as `RescheduleWhere`, for the jobs of one name."""
 
-    level = 8
-    feature = "selecting jobs by name"
-
     task: TaskName
 
 
@@ -41,17 +38,14 @@ class Results(Message, frozen=True, array_like=True, tag=876):
     """For each position, its outcome and the start of the reason for its last failure."""
 
     rows: list[tuple[JobOutcome, str]]
-    #: The status of each. Nodes before 0.12.0 omit this.
-    statuses: list[JobStatus] = field(default_factory=list)
-    #: The cause of each one's last failure, or "". They omit this too.
-    causes: list[str] = field(default_factory=list)
+    #: The status of each.
+    statuses: list[JobStatus]
+    #: The cause of each one's last failure, or "".
+    causes: list[str]
 
 
 class ReadResults(m.Call[Results], frozen=True, array_like=True, tag=875):
     """Ask what has become of some fired events."""
-
-    level = 8
-    feature = "listing outcomes"
 
     topic: Name
     partition: PartitionId
@@ -71,9 +65,6 @@ class Stretch(Message, frozen=True, array_like=True, tag=883):
 class FindFailures(m.Call[Stretch], frozen=True, array_like=True, tag=882):
     """Find the first or the last failed, terminated or lost jobs of any group in a range."""
 
-    level = 9
-    feature = "finding failed jobs"
-
     topic: Name
     partition: PartitionId
     start: Count
@@ -88,9 +79,9 @@ class Tally(Struct, array_like=True):
     timed: Count = 0
     total_ms: Count = 0
     max_ms: Count = 0
-    #: The same events by their status. Nodes before 0.12.0 omit this.
+    #: The same events by their status.
     statuses: dict[JobStatus, Count] = field(default_factory=dict)
-    #: When the last of them has failed or was lost, or 0. They omit this too.
+    #: When the last of them has failed or was lost, or 0.
     failed_ms: Millis = 0
     #: Nor do they count the durations by their value, rounded up by at most an eighth.
     durations: dict[Count, Count] = field(default_factory=dict)
@@ -141,7 +132,7 @@ class Tallies(Message, frozen=True, array_like=True, tag=878):
     by_task: dict[str, Tally] = field(default_factory=dict)
     #: The events that are not counted, because there were too many names.
     uncounted: Count = 0
-    #: Those that are not counted because they are deep in a backlog. Nodes before 0.12.0 omit this.
+    #: Those that are not counted because they are deep in a backlog.
     backlog: Count = 0
 
 
@@ -150,9 +141,6 @@ class TallyTasks(m.Call[Tallies], frozen=True, array_like=True, tag=877):
 
     With `dry_run`, only find `cut_ms`.
     """
-
-    level = 8
-    feature = "the table of jobs"
 
     topic: Name
     partition: PartitionId
@@ -163,9 +151,6 @@ class TallyTasks(m.Call[Tallies], frozen=True, array_like=True, tag=877):
 
 class WatchEnd(m.Call[m.Done], frozen=True, array_like=True, tag=880):
     """Have a leader send `NoteEnd` to `node` if a story ends within `wait_ms`, or if it stops."""
-
-    level = 9
-    feature = "waiting for a job's end"
 
     topic: Name
     partition: PartitionId
@@ -186,8 +171,6 @@ class WatchEnd(m.Call[m.Done], frozen=True, array_like=True, tag=880):
 
 class NoteEnd(Message, frozen=True, array_like=True, tag=881):
     """Tell a node to read the story of its `WatchEnd` again. Response: `Done`."""
-
-    level = 9
 
     topic: Name
     partition: PartitionId

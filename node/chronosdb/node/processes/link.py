@@ -18,11 +18,8 @@ class SupervisorLink(msgspec.Struct, frozen=True):
     private: str = ""
     #: The descriptor through which the worker receives connections to `public`.
     channel: int = -1
-    #: The descriptor of the supervisor's pipe; see `orders.py`. A supervisor of 0.6.0 passes none,
-    #: and restarts workers with the new files once those are installed.
+    #: The descriptor of the supervisor's pipe; see `orders.py`.
     findings: int = -1
-    #: Whether that pipe carries orders too. Up to 0.11.0 it does not.
-    gives_orders: bool = False
 
 
 LINK_DECODER: Final = msgspec.json.Decoder(SupervisorLink)

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final, TypeAlias
@@ -13,7 +13,7 @@ from chronosdb.client import ChronosError, Client, Conflict, NotFound
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.worker_addresses import member_names, peer_address, worker_name
 from chronosdb.node.datadir.worker_identity import WorkersIdentity
-from chronosdb.raft import FeatureLevel, NodeState
+from chronosdb.raft import NodeState
 from chronosdb.wire import messages as m
 
 logger = logging.getLogger(__name__)
@@ -60,10 +60,6 @@ class Membership:
                 logger.warning("further workers will start when %s", reason)
             self._reason = reason
             return bool(reason)
-
-    async def finalize_if_alone(self, own: Collection[str]) -> None:
-        """Finalize an upgrade if the cluster has only the nodes `own`, as a standalone node does."""
-        await self._ask("finalize the upgrade", partial(self._finalize_if_alone, own))
 
     async def admit(self, number: int) -> str:
         """Add a worker that has no data, and return its name. A repeat returns the same name."""
@@ -123,18 +119,7 @@ class Membership:
         first = self._identity.first_name
         if any(node.name == first and node.state in _LEAVING for node in nodes):
             return "this machine is no longer drained"
-        if await self._finalize_if_alone([first], db) >= FeatureLevel.V5:
-            return ""
-        return "the upgrade is finalized: see `chronos cluster upgrade status`"
-
-    async def _finalize_if_alone(self, own: Collection[str], db: Client) -> int:
-        """Return the feature level, after raising it if there is no rolling upgrade to wait for."""
-        status = await db.cluster.upgrade_status()
-        is_alone = all(node.name in own for node in status.nodes)
-        is_due = status.finalize_after_ms and status.feature_level < FeatureLevel.V5
-        if is_alone and is_due:
-            status = await db.cluster.finalize_upgrade()
-        return status.feature_level
+        return ""
 
     async def _admit(self, number: int, db: Client) -> str:
         if not self._identity.machine:
@@ -158,9 +143,7 @@ class Membership:
         )
 
     async def _add(self, db: Client, number: int, name: str) -> None:
-        # Below feature level 5 a worker's machine cannot be recorded; it does that itself later.
-        is_recorded = (await db.cluster.upgrade_status()).feature_level >= FeatureLevel.V5
-        machine = self._identity.machine if is_recorded else ""
+        machine = self._identity.machine
         # The machine's rack may have been given only to `chronos cluster add`.
         racks = {node.name: node.rack for node in (await db.cluster.status()).nodes}
         rack = self._config.rack or racks.get(self._identity.first_name, "")

@@ -177,9 +177,7 @@ class WorkerProcess:
 
     async def _open(self, channel: int, orders: int) -> trio.Process:
         command = [*_COMMAND, *self._command(self.address)]
-        link = msgspec.structs.replace(
-            self._link, channel=channel, findings=orders, gives_orders=True
-        )
+        link = msgspec.structs.replace(self._link, channel=channel, findings=orders)
         # Use a new process group, so Ctrl-C reaches only the supervisor, which stops the worker.
         return await trio.lowlevel.open_process(
             command,

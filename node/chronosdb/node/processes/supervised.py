@@ -47,9 +47,8 @@ class SupervisedNode:
         self._stop = trio.Event()
         self._node.checks.append(self._check)
         self._node.after_requests = self._wait_for_machine
-        if link.gives_orders:
-            self._node.life.reachability.await_machine()
-            self._node.life.on_majority = lambda lacks: report(NO_MAJORITY if lacks else MAJORITY)
+        self._node.life.reachability.await_machine()
+        self._node.life.on_majority = lambda lacks: report(NO_MAJORITY if lacks else MAJORITY)
 
     def stop(self) -> None:
         """Begin a graceful stop, or finish the one that the supervisor has begun."""
@@ -60,8 +59,7 @@ class SupervisedNode:
         """Serve until stopped; see `Node.run`."""
         node = self._node
         async with trio.open_nursery() as nursery:
-            if self._link.findings >= 0:
-                nursery.start_soon(receive_orders, self._link.findings, self._follow)
+            nursery.start_soon(receive_orders, self._link.findings, self._follow)
             if self._link.public:
                 pages = self.pages()
                 assert isinstance(pages.site, Guard)

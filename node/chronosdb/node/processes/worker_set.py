@@ -128,9 +128,6 @@ class WorkerSet:
         wanted = self._wanted(places)
         for place in wanted:
             await place.started.wait()
-        if self._identity.machine and places:
-            # Workers that were a standalone node cannot record their machine at an older level.
-            await self._membership.finalize_if_alone([one.name for one in self._processes])
         added = [place.name for place in wanted if place.number > self._identity.workers]
         if added:
             await self._membership.wait_until_may_grow()

@@ -35,7 +35,7 @@ class _File(msgspec.Struct, frozen=True):
     unverified: frozenset[str] = frozenset()
     #: The topic name of each held replica.
     topics: Mapping[str, str] = {}
-    #: The overtaken ones of `parts`. Older versions ignore this, and trust them less.
+    #: The overtaken ones of `parts`.
     overtaken: frozenset[str] = frozenset()
 
 

@@ -1,5 +1,6 @@
 """Checks whether a remote replica could serve at once if it became the leader."""
 
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -14,8 +15,6 @@ _TIMEOUT_S: Final = 0.3
 async def could_lead(calls: RpcEndpoint, request: TransferRequest) -> bool:
     """Ask the proposed new leader of a partition whether it could serve immediately."""
     with trio.move_on_after(_TIMEOUT_S):
-        try:
+        with suppress(RpcFailed, BadMessage):
             return decode(await calls.request(request.to, "ready", encode(request)), bool)
-        except RpcFailed, BadMessage:  # older versions lack this RPC
-            return True
     return False

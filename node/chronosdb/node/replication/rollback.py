@@ -27,7 +27,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import has_replica, is_being_removed
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel, Replica
+from chronosdb.raft import Replica
 from chronosdb.wal.layout import DataDir
 
 logger = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.schedules.overlap import Overlaps
 from chronosdb.node.schedules.schedule import Plan
-from chronosdb.raft import FeatureLevel, NoteDelayedRuns, ScheduleInfo
+from chronosdb.raft import NoteDelayedRuns, ScheduleInfo
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
@@ -41,7 +41,7 @@ class DelayedRuns:
         `plan` may be an earlier version of the `present` schedule. A run that a user has cancelled
         is left out.
         """
-        if not plan.rule.jitter_ms or self._broker.feature_level < FeatureLevel.V5:
+        if not plan.rule.jitter_ms:
             return
         topic = self._broker.topic(plan.info.topic)
         found = set(present.delayed)

@@ -12,7 +12,7 @@ import trio
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.schedules.schedule import LEAD_MS
-from chronosdb.raft import FeatureLevel, RewindSchedules, ScheduleInfo
+from chronosdb.raft import RewindSchedules, ScheduleInfo
 from chronosdb.raft.limits import SCHEDULE_MARKS_MAX
 
 #: Progress up to this far ahead is normal, or soon caught up with.
@@ -21,8 +21,6 @@ _AHEAD_MS: Final = LEAD_MS + 2000
 
 async def rewind(clock: Clock, metadata: Metadata) -> None:
     """Take back all progress that lies in the future. Raises ChronosError."""
-    if metadata.view.feature_level < FeatureLevel.V4:
-        return
     schedules = iter(metadata.view.schedules.after())
     while some := list(islice(schedules, SCHEDULE_MARKS_MAX)):
         now_ms = clock.now_ms()

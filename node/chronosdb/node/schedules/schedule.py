@@ -31,7 +31,7 @@ _ROW_BYTES: Final = 256
 _HOUR_MS: Final = 3_600_000
 
 _decode = msgspec.msgpack.Decoder(m.ScheduleSpec).decode
-#: The number of fields in a definition below feature level 2.
+#: The number of fields that every stored definition has.
 _BASE_FIELDS: Final = 6
 
 

@@ -105,7 +105,7 @@ class Scheduler:
         #: Start time of the leadership for which `on_elected` has run.
         self._elected_s = -1.0
         #: The `_occasion` on which progress was last compared with the time.
-        self._rewound_for: tuple[int, int] | None = None
+        self._rewound_for: int | None = None
         self._was_leader = False
         self._woken_for = metadata.view.schedules
         self._wake = Signal()
@@ -320,13 +320,13 @@ class Scheduler:
                 self._agenda.advance(job.plan, job.following)
         return []
 
-    def _occasion(self) -> tuple[int, int]:
+    def _occasion(self) -> int:
         """Return a value that changes whenever schedules may have to be rewound."""
         keeper = self._env.clock.keeper
-        return keeper.changes if keeper else 0, self._metadata.view.feature_level
+        return keeper.changes if keeper else 0
 
     def _wake_if_changed(self) -> None:
-        """Wake the scheduler if its leadership, the schedules or the feature level have changed."""
+        """Wake the scheduler if its leadership, the schedules or the clock have changed."""
         if self._leadership.is_leader and self._rewound_for not in {None, self._occasion()}:
             self._wake.set()
         schedules = self._metadata.view.schedules

@@ -12,7 +12,6 @@ import msgspec
 import trio
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout import Fanout
@@ -34,7 +33,6 @@ from chronosdb.raft import (
     AdvanceSchedules,
     Command,
     DeleteSchedule,
-    FeatureLevel,
     PauseOverdueSchedule,
     PauseSchedule,
     PutOwnedSchedule,
@@ -125,11 +123,6 @@ class Schedules:
             NotFound: there is no such topic.
             Overloaded: there are too many schedules.
         """
-        require_level(
-            self._metadata.view, FeatureLevel(spec.level), "expiry or overlap in a schedule"
-        )
-        if self._metadata.view.feature_level < FeatureLevel.V1:
-            spec = self._complete(name, spec)  # An older Raft leader would reject the defaults.
         request = m.PutSchedule(NO_REQUEST, name, spec, paused, resume)
         before = self._metadata.view.schedules.get(name)
         reply = await self._on_leader(request, caller, m.ScheduleReply)
@@ -167,7 +160,6 @@ class Schedules:
             NotFound: there is no such schedule.
             Conflict: the schedule forbids overlaps, and its previous run is unfinished.
         """
-        require_level(self._metadata.view, FeatureLevel.V2, m.TriggerSchedule.feature)
         request = m.TriggerSchedule(NO_REQUEST, name, token)
         return await self._on_leader(request, caller, m.Triggered)
 
@@ -399,8 +391,6 @@ class Schedules:
 
     async def _pause_overdue(self, name: str, now_ms: int) -> str:
         """Pause a schedule and keep its overdue runs for later. If they are not kept, return why."""
-        if self._metadata.view.feature_level < FeatureLevel.V7:
-            return "keeping them needs feature level 7"
         result = await self._change(PauseOverdueSchedule(name, now_ms))
         is_safe = result.created or self._info(name).done_ms >= now_ms
         return "" if is_safe else "the metadata has no room for more of them"

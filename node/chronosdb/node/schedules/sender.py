@@ -20,7 +20,7 @@ from chronosdb.node.peers.fanout_messages import NO_REQUEST, PublishOccurrence
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import row_bytes
-from chronosdb.raft import FeatureLevel, ScheduleInfo
+from chronosdb.raft import ScheduleInfo
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, Overloaded
@@ -79,8 +79,6 @@ class OccurrenceSender:
             raise Overloaded("this node is no longer the Raft leader")
         if (partition := self._broker.router.here(topic, index)) is not None:
             await self._store(partition, EventBatch(encode_batch(rows)))
-        elif len(rows) > 1 and self._metadata.view.feature_level < FeatureLevel.V2:
-            await self._send_singly(topic, index, rows)
         else:
             message = PublishOccurrence(topic, index, memoryview(encode_batch(rows)))
             await self._broker.router.forward(message, INTERNAL)

@@ -45,7 +45,7 @@ from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.limits import MAX_ACK_RUNS
-from chronosdb.wire.messages import Done, Report, Reported, Reporter, ReportJobs
+from chronosdb.wire.messages import Done, Report, Reported, Reporter
 from chronosdb.wire.messages.reports import MAX_REPORTED
 
 logger = logging.getLogger(__name__)
@@ -191,12 +191,7 @@ class LoanCollector:
     ) -> None:
         """Pass a late ack on if any of its events has moved, and then call `outcome`."""
         moved = [run for run in runs if parent.hidden.count_between(*run)]
-        if (
-            error is None
-            and moved
-            and self._nursery
-            and self._broker.feature_level >= PassAck.level
-        ):
+        if error is None and moved and self._nursery:
             self._nursery.start_soon(self._send_ack, parent, group, moved, outcome)
         else:
             outcome(error)
@@ -228,9 +223,6 @@ class LoanCollector:
     ) -> None:
         """Pass attempts to every copy of a parent that may have one of their events."""
         ancestry = parent.ancestry
-        if self._broker.feature_level < ReportJobs.level:
-            kind = Report
-            attempts = list(filter(None, map(Reported.before_level_9, attempts)))
 
         async def send(index: int) -> None:
             end = ancestry.shared_positions(parent.id.partition, index)
@@ -239,7 +231,7 @@ class LoanCollector:
                 fields = group, generation, worker, shared[at : at + MAX_REPORTED]
                 await self._broker.router.call(kind(NO_REQUEST, parent.id.topic, index, *fields))
 
-        if self._nursery and self._broker.feature_level >= Report.level:
+        if self._nursery:
             self._nursery.start_soon(_send_to_copies, parent, send, "report", outcome)
         else:
             outcome(None)
@@ -308,7 +300,7 @@ def _explained(end: LoanEnd, causes: dict[int, Cause]) -> EndedLoan:
 
 
 def _reason(end: EndedLoan) -> Reason:
-    """Return why a lease has ended. A parent that is new or below 0.11.0 may not name that."""
+    """Return why a lease has ended. A parent that is new may not name that."""
     if named := next((one for one in Reason if one == end.reported_as), None):
         return named
     if end.how in _FAILURES:

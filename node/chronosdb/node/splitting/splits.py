@@ -21,7 +21,6 @@ from chronosdb.node.splitting.survey import Survey
 from chronosdb.raft import (
     AdvanceSplit,
     BeginSplit,
-    FeatureLevel,
     Split,
     SplitPhase,
     TopicInfo,
@@ -41,14 +40,10 @@ _SURVEY_MS: Final = 1000
 #: Writes wait for one attempt to seal for at most this long, and a split makes this many.
 _SEAL_S: Final = 2.0
 _SEAL_ATTEMPTS: Final = 5
-_SPACE_WARNING: Final = "the topic has no retention limit, so the copies keep their space until the upgrade is finalized"
 _KAFKA_WARNING: Final = (
     "a Kafka producer keeps a key's order across the split only if it partitions by CRC-32, as"
     " librdkafka does, and not for records that it has queued or in an open transaction when it"
     " learns the new count"
-)
-_KAFKA_WARNING_BEFORE_V6: Final = (
-    "below feature level 6, a Kafka producer loses key order and deduplication across the split"
 )
 
 
@@ -118,9 +113,7 @@ class Splits:
         """Add to a status what Kafka's producers lose in the split, if the node serves any."""
         if not self._has_kafka:
             return status
-        is_current = self._metadata.view.feature_level >= FeatureLevel.V6
-        warning = _KAFKA_WARNING if is_current else _KAFKA_WARNING_BEFORE_V6
-        return replace(status, detail="; ".join(filter(None, (status.detail, warning))))
+        return replace(status, detail="; ".join(filter(None, (status.detail, _KAFKA_WARNING))))
 
     async def _plan(self, topic: TopicInfo, partitions: int) -> SplitStatus:
         if problem := count_problem(topic, partitions):
@@ -130,9 +123,7 @@ class Splits:
         if problem := kafka_problem(groups) or survey.space_problem(partitions):
             raise Conflict(f"cannot split topic {topic.name!r}: {problem}")
         _, total = survey.progress(partitions)
-        is_cleaned = self._metadata.view.feature_level >= FeatureLevel.V6
-        detail = "" if is_cleaned or self._broker.retention(topic.name) else _SPACE_WARNING
-        return SplitStatus(topic.name, "planned", topic.partitions, partitions, 0, total, detail)
+        return SplitStatus(topic.name, "planned", topic.partitions, partitions, 0, total, "")
 
     async def describe(self, name: str) -> SplitStatus:
         """Return the status of a topic's present or last split. Raises NotFound."""

@@ -1,6 +1,6 @@
 """Even placement of leaders and replicas, for new topics and for a rebalance.
 
-The state machine calls this from feature level 3 on, so a change of its results needs a new level.
+The state machine calls this, so a change of its results needs a new level.
 
 No partition has two replicas on one machine. Partitions keep the replicas that they have, as far as
 that and the racks allow. Leaderships then move from fuller

@@ -28,7 +28,7 @@ from chronosdb.raft.machine.view import GroupInfo, TopicInfo, groups_of
 
 _ORDERED = "ordered"
 GROUP_MODES = (_ORDERED, "shared", "keyed", "fair", "kafka")
-#: The fields that a snapshot holds only if they are set, so that older versions can read it.
+#: The fields that a snapshot holds only if they are set.
 _OPTIONAL = ("controls", "paused_ms", "pause_reason")
 
 

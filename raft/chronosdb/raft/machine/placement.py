@@ -39,7 +39,7 @@ def extended(
 
 
 def evenly(topic_id: int, partitions: int, nodes: Collection[str]) -> tuple[str, ...]:
-    """Choose a node for each partition of a new single-replica topic, below feature level 3."""
+    """Choose a node for each partition of a new single-replica topic, in an old journal."""
     assert nodes, "placement needs at least one node"
     share, over = divmod(partitions, len(nodes))
     ranked = sorted(nodes, key=lambda n: (score(topic_id, partitions, n), n), reverse=True)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, assert_never
 
 from chronosdb.raft import limits
+from chronosdb.raft.machine import former_levels
 from chronosdb.raft.machine.commands import (
     AdvanceSchedules,
     DeleteSchedule,
@@ -22,7 +23,6 @@ from chronosdb.raft.machine.commands import (
     RewindSchedules,
     ScheduleCommand,
 )
-from chronosdb.raft.machine.features import FeatureLevel
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.sorted_map import SortedMap
@@ -86,13 +86,11 @@ class Schedules:
         known = self._schedules.get(c.name)
         if known and known.matches(c.topic, c.definition, paused=c.paused):
             return Result(Status.OK, id=known.generation)
-        what = "schedules"
         most = limits.SCHEDULES_MAX
-        if level < FeatureLevel.V2:
-            what = f"{what} until `chronos cluster upgrade finalize`"
+        if level < former_levels.MANY_SCHEDULES:
             most = limits.SCHEDULES_MAX_V1
         if known is None and len(self._schedules) >= most:
-            return too_many(what, most)
+            return too_many("schedules", most)
         grown = self._nbytes + len(c.definition) - (len(known.definition) if known else 0)
         if grown > limits.SCHEDULE_BYTES_TOTAL_MAX:
             return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
@@ -100,14 +98,16 @@ class Schedules:
         info = info._replace(delayed=known.delayed, overdue=known.overdue) if known else info
         if known is not None and known.run_id:
             run_topic = known.run_topic or known.topic
-            if run_topic == c.topic or level >= FeatureLevel.V4:
+            if run_topic == c.topic or level >= former_levels.MOVED_RUNS:
                 info = info._replace(
                     run_id=known.run_id,
                     run_partition=known.run_partition,
                     run_topic="" if run_topic == c.topic else run_topic,
                 )
         held = known is not None and known.paused and not known.draft
-        self._keep(info._replace(draft=c.paused and not held and level >= FeatureLevel.V2))
+        self._keep(
+            info._replace(draft=c.paused and not held and level >= former_levels.MANY_SCHEDULES)
+        )
         return Result(Status.OK, created=known is None, id=index)
 
     def _pause(self, c: PauseSchedule) -> Result:

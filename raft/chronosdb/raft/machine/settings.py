@@ -36,8 +36,8 @@ KEY_CONTROLS = frozenset({"key_concurrency", "key_rate"})
 GROUP_CONTROLS: Mapping[str, Bounds] = MappingProxyType(
     {
         **GROUP_SETTINGS,
-        "reconnect_grace_ms": Bounds(0),  # Needs feature level 5.
-        "history": Bounds(0, 1),  # Needs feature level 8.
+        "reconnect_grace_ms": Bounds(0),
+        "history": Bounds(0, 1),
         **dict.fromkeys(("concurrency", "rate", "handler_rate", *sorted(KEY_CONTROLS)), Bounds(1)),
     }
 )
@@ -76,12 +76,12 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     _bounds(topic_settings.ALL) | INERT_SETTINGS
 )
 
-#: The keys of `ClusterView.instance` and `ClusterView.is_forked`. They need feature level 4.
+#: The keys of `ClusterView.instance` and `ClusterView.is_forked`.
 INSTANCE_SETTING = "instance"
 FORKED_SETTING = "forked"
-#: The key of `ClusterView.forked_ms`. It needs feature level 5.
+#: The key of `ClusterView.forked_ms`.
 FORKED_MS_SETTING = "forked_ms"
-#: The key of `ClusterView.is_restore_paused`. Only a restore sets it, at feature level 5.
+#: The key of `ClusterView.is_restore_paused`. Only a restore sets it.
 RESTORE_PAUSED_SETTING = "restore_paused"
 
 #: Cluster-wide settings. Each reader supplies its own default.

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from chronosdb.raft.errors import UnsupportedCommandError
+from chronosdb.raft.machine import former_levels
 from chronosdb.raft.machine.accounts import Accounts
 from chronosdb.raft.machine.commands import (
     GROUP_COMMANDS,
@@ -40,7 +41,7 @@ from chronosdb.raft.machine.commands import (
     UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode
-from chronosdb.raft.machine.features import LEVEL_SETTING, FeatureLevel
+from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.groups import Groups
 from chronosdb.raft.machine.names import quoted
 from chronosdb.raft.machine.nodes import Nodes
@@ -73,7 +74,7 @@ class ClusterState:
     """All metadata, changed only by `apply`."""
 
     def __init__(self) -> None:
-        #: The latest timestamp of an applied command; below feature level 4, the highest.
+        #: The latest timestamp of an applied command; in old journals, the highest.
         self.clock_ms = 0
         #: Log index of the last command that changed the view.
         self._version = 0
@@ -173,7 +174,9 @@ class ClusterState:
             return known
         assert index > self._version, (index, self._version)
         self._index = index
-        if request.ts_ms > self.clock_ms or (request.ts_ms and self._level >= FeatureLevel.V4):
+        if request.ts_ms > self.clock_ms or (
+            request.ts_ms and self._level >= former_levels.CORRECTED_CLOCK
+        ):
             self.clock_ms = request.ts_ms
         before = self._parts()
         result = self._dispatch(request.command)
@@ -213,7 +216,7 @@ class ClusterState:
         return result
 
     def _split_topic(self, c: SplitCommand) -> Result:
-        now_ms = self.clock_ms if self._level >= FeatureLevel.V6 else 0
+        now_ms = self.clock_ms if self._level >= former_levels.DATED_SPLITS else 0
         return self._topics.split(c, self._index, groups_of(self._groups.view, c.topic), now_ms)
 
     def _alter_partitions(self, c: AlterPartitions) -> Result:
@@ -235,9 +238,9 @@ class ClusterState:
     def _review_restore_pause(self, *, was_held: bool, is_resumed: bool = False) -> None:
         """End a paused restore if a command has just resumed or deleted the last of its groups.
 
-        Replicas of 0.6.0 end it only for a resume, so the rest waits for their upgrade.
+        In an old journal, only a resume ends it.
         """
-        counts = is_resumed or self._level >= FeatureLevel.V6
+        counts = is_resumed or self._level >= former_levels.RESTORE_ENDS
         if was_held and counts and not self._restored_groups():
             self._end_restore_pause()
 

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Any
 
 from chronosdb.raft import limits
-from chronosdb.raft.machine import splits
+from chronosdb.raft.machine import former_levels, splits
 from chronosdb.raft.machine.balance import Replicas, Wanted, balanced
 from chronosdb.raft.machine.commands import (
     AlterPartitions,
@@ -20,7 +20,7 @@ from chronosdb.raft.machine.commands import (
     SplitCommand,
     UpdateTopic,
 )
-from chronosdb.raft.machine.features import LEVEL_SETTING, FeatureLevel
+from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.partitions import (
     change_problem,
@@ -103,7 +103,7 @@ class Topics:
         self, partitions: int, sites: Sites, replication: int, level: int
     ) -> tuple[Replicas, ...]:
         """Choose the replicas of the next topic."""
-        if level >= FeatureLevel.V3 and len(sites) > 1:
+        if level >= former_levels.BALANCED_PLACEMENT and len(sites) > 1:
             wanted = [Wanted(self.next_id, p, (), replication) for p in range(partitions)]
             others = [held for topic in self._topics.values() for held in topic.replicas]
             return tuple(balanced(wanted, sites, others))
@@ -224,7 +224,11 @@ class Topics:
             topic = changed(self._topics[name], changes, index)
             if any(item.unclean for item in changes):  # The copies may hold the lost records.
                 topic = splits.failed(topic, "a partition had an unclean election", index)
-            self._put(with_unclean_epochs(topic, changes) if level >= FeatureLevel.V4 else topic)
+            self._put(
+                with_unclean_epochs(topic, changes)
+                if level >= former_levels.UNCLEAN_EPOCHS
+                else topic
+            )
         return Result(Status.OK)
 
     def _change_refusal(
@@ -381,7 +385,7 @@ def _first(refusals: Iterable[Result | None]) -> Result | None:
 
 def _plain(t: TopicInfo) -> list[Any]:
     columns = [t.leaders, t.epochs, t.replicas, t.isrs, t.versions, t.targets]
-    # Absent until they are used, so that the image is unchanged at lower feature levels.
+    # Absent until they are used, as in the snapshots that earlier releases wrote.
     split = t.split and [str(field) if field is t.split.phase else field for field in t.split]
     optional = [
         list(map(dict, t.former_settings)),

@@ -111,10 +111,10 @@ class TopicInfo:
     former_settings: tuple[Settings, ...] = ()
     #: The epoch of each partition's last unclean election, or 0; empty if there was none.
     unclean_epochs: tuple[int, ...] = ()
-    #: The completed splits, oldest first. This and `split` need feature level 5.
+    #: The completed splits, oldest first.
     past_splits: tuple[PastSplit, ...] = ()
     split: Split | None = None
-    #: When the last split was committed, or 0 if that was below feature level 6.
+    #: When the last split was committed, or 0 if that was not recorded.
     split_ms: int = 0
 
     @property
@@ -226,7 +226,6 @@ class NodeInfo:
     #: Invariant: LEFT is permanent.
     state: NodeState = NodeState.ALIVE
     #: The machine that the node shares with other nodes; empty if the node is a machine by itself.
-    #: Needs feature level 5.
     machine: str = ""
 
     @property
@@ -270,17 +269,17 @@ class ScheduleInfo(NamedTuple):
     done_ms: int
     #: The user who last defined or resumed the schedule; empty without authentication.
     owner: str = ""
-    #: Whether the schedule is paused only because its definition said so. Needs feature level 2.
+    #: Whether the schedule is paused only because its definition said so.
     draft: bool = False
-    #: The id and partition of the latest event, if runs must not overlap. Needs feature level 2.
+    #: The id and partition of the latest event, if runs must not overlap.
     run_id: str = ""
     run_partition: int = 0
-    #: That event's topic, if the schedule has moved to another since. Needs feature level 4.
+    #: That event's topic, if the schedule has moved to another since.
     run_topic: str = ""
     #: The past occurrences whose events a pause has cancelled while their jitter delayed them. A
-    #: resume publishes those again that are not due yet. Needs feature level 5.
+    #: resume publishes those again that are not due yet.
     delayed: tuple[int, ...] = ()
-    #: The oldest come first. They outlast a resume and an edit. Needs feature level 7.
+    #: The oldest come first. They outlast a resume and an edit.
     overdue: tuple[OverdueRuns, ...] = ()
 
     def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
@@ -342,7 +341,7 @@ class ClusterView:
 
     @property
     def instance(self) -> int:
-        """A random id that tells this cluster from others of its name; 0 below feature level 4."""
+        """A random id that tells this cluster from others of its name; 0 until a node has started."""
         return self.settings.get(INSTANCE_SETTING, 0)
 
     @property
@@ -357,7 +356,7 @@ class ClusterView:
 
     @property
     def forked_ms(self) -> int:
-        """When a forked instance began; 0 if that was below feature level 5."""
+        """When a forked instance began, or 0 if that was not recorded."""
         return self.settings.get(FORKED_MS_SETTING, 0)
 
 

@@ -1,6 +1,5 @@
 """Errors and limits that apply to all HTTP requests."""
 
-from dataclasses import replace
 from functools import partial
 from itertools import cycle
 
@@ -9,8 +8,6 @@ import trio
 
 from chronosdb.node.frontends.http import requests
 from tests.support.http_api import Api, cluster_api, publish, standalone_api
-from tests.support.in_cluster import Cluster
-from tests.support.seeded_trio import schedule_by
 
 JSON = {"content-type": "application/json"}
 EVENTS = "/topics/t/events"
@@ -143,20 +140,6 @@ async def test_extreme_times_are_accepted_or_refused_without_a_failure(autojump_
                     method, path, **{"params" if method == "GET" else "json": fields}
                 )
                 assert response.status_code < 500, (path, fields, response.text)
-
-
-@pytest.mark.long
-async def test_a_node_of_the_previous_release_is_sent_no_new_request(autojump_clock, nursery):  # noqa: ARG001
-    schedule_by(0)
-    nodes = Cluster(nursery, ("n1", "n2"), 0, {})
-    old = nodes["n2"]
-    old.environment = lambda: replace(type(old).environment(old), supported_level=0)
-    await nodes.start()
-    assert "n2" in (await nodes.topic(partitions=4)).leaders
-    api = Api(nodes["n1"])
-    for refusal in (await api.get(EVENTS, 409), await api.post("/topics/t/groups/g/pull", 409)):
-        assert "upgrade" in refusal["detail"]
-    await nodes.stop()
 
 
 async def test_advice_is_given_in_the_terms_of_http(api):

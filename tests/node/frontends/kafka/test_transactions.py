@@ -6,8 +6,6 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from chronosdb.client import Conflict
-from chronosdb.node.api.access import ANONYMOUS
 from chronosdb.node.api.kafka import transactions as kafka_transactions
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.partition.stored.describe import describe
@@ -16,7 +14,6 @@ from tests.node.backup.support import source
 from tests.node.fired.support import CANARY, finished, holders
 from tests.node.partition.support import HOW, reopen
 from tests.node.transactions.support import letters, partition_of, stored
-from tests.support.feature_levels import NAMES, mixed
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.kafka import LISTEN, RawKafka, kafka_broker, record, records_in
 from tests.support.kafka_member import Member, coordinator, stable_pair
@@ -379,12 +376,3 @@ async def test_a_transaction_survives_the_loss_of_its_coordinator(nodes, committ
     for partition, leader in enumerate((await nodes.wait_for_leaders()).leaders):
         assert await values(nodes[leader], partition) == [b"%d" % partition]
     assert [await stable_offset(node) for node in nodes.running] == [1, 1]
-
-
-@pytest.mark.long
-async def test_transactions_wait_for_feature_level_2(clock):
-    async with mixed(clock, ["n3"], level=1) as nodes:
-        session = nodes[NAMES[0]].node.service.session(ANONYMOUS)
-        with pytest.raises(Conflict, match="feature level 2"):
-            await session.find_transaction_coordinator("tx")
-        assert await session.unstable_offsets("t", "g") == set()

@@ -8,10 +8,9 @@ from msgspec.structs import replace
 from chronosdb.node.api.access import ANONYMOUS
 from chronosdb.node.api.auth.directory import ROLE_KEY, USER_KEY, Directory
 from chronosdb.node.api.auth.grants import ADMIN, ROLE_PREFIX, canonical
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.runtime.clocks.clock import Clock
-from chronosdb.raft import FeatureLevel, SwapAccount
+from chronosdb.raft import SwapAccount
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_ACCOUNT_BYTES, MAX_TIME_MS
 from chronosdb.wire.messages import RoleInfo, TokenInfo, UserInfo, encode
@@ -121,7 +120,7 @@ class Accounts:
         """Check that an account may be changed, and return the latest committed directory."""
         if name in {ADMIN, ANONYMOUS.name}:
             raise InvalidArgument(f"{name!r} is built in and cannot be changed; use another name")
-        require_level(await self._metadata.read(), FeatureLevel.V1, "changing users and roles")
+        await self._metadata.read()
         return self.directory
 
     async def _save(self, directory: Directory, user: UserInfo) -> UserInfo:

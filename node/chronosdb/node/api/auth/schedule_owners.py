@@ -12,7 +12,7 @@ from chronosdb.node.api.auth.grants import ADMIN, Grant
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout_messages import ScheduleCaller
 from chronosdb.node.schedules.schedules import Schedules
-from chronosdb.raft import FeatureLevel, ScheduleInfo, SortedMap
+from chronosdb.raft import ScheduleInfo, SortedMap
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -34,11 +34,8 @@ class ScheduleOwners:
         return None if info is None else info.topic
 
     def caller(self, principal: Principal, name: str) -> ScheduleCaller | None:
-        """Return what a change was just authorized for. Call this before any await.
-
-        Before feature level 1 there are no users but `admin`, which may change every schedule.
-        """
-        if principal is ANONYMOUS or self._metadata.view.feature_level < FeatureLevel.V1:
+        """Return what a change was just authorized for. Call this before any await."""
+        if principal is ANONYMOUS:
             return None
         return ScheduleCaller(principal.name, self.topic_of(name))
 

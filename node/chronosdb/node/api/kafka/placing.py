@@ -85,7 +85,7 @@ class Placer:
             Conflict: `checks` is set, and another partition would refuse a row.
             ChronosError: a partition cannot be searched.
         """
-        if not topic.past_splits or self._broker.feature_level < FindRepeats.level:
+        if not topic.past_splits:
             return {}
         batch = effects.batch
         places = [index] * batch.count

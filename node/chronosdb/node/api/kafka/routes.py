@@ -10,7 +10,7 @@ import trio
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.wire.errors import ChronosError
 
 #: How long a client's request waits for other nodes, before it uses what this node knows.
@@ -42,7 +42,6 @@ class Routes:
     #: The live nodes that have a Kafka listener, by name.
     nodes: dict[str, Endpoint]
     topics: list[TopicInfo]
-    feature_level: int
 
 
 class RouteFinder:
@@ -76,7 +75,7 @@ class RouteFinder:
         }
         wanted = sorted(view.topics) if names is None else names
         topics = [view.topics[name] for name in wanted if name in view.topics]
-        return Routes(self._cluster_id, metadata.leader, me, nodes, topics, view.feature_level)
+        return Routes(self._cluster_id, metadata.leader, me, nodes, topics)
 
     async def _refresh(self) -> None:
         view = self._metadata.view
@@ -86,7 +85,7 @@ class RouteFinder:
             for node in fanout.nodes()
             if node != fanout.me and self._asked.get(node) != view.nodes[node].incarnation
         ]
-        if not stale or view.feature_level < FeatureLevel.V1:
+        if not stale:
             return
         replies = await fanout.each(stale, f.GetKafkaAddress(), f.KafkaAddress, within_ms=_WAIT_MS)
         for node, reply in replies.items():

@@ -37,7 +37,7 @@ from chronosdb.node.peers.fanout_messages import NO_REQUEST, Offset
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.wal import Draft
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
@@ -204,8 +204,6 @@ class KafkaTransactions:
     async def unstable(self, topic: str, group: str) -> set[int]:
         """Return the partitions whose offset is in a transaction that is open or not yet visible."""
         found: set[int] = set()
-        if self._broker.feature_level < FeatureLevel.V2:
-            return found
         try:
             info = await self._broker.lookup(partial(self._broker.topic, KAFKA_TRANSACTION_TOPIC))
         except NotFound:
@@ -302,6 +300,7 @@ async def _add_items(leader: Partition, request: k.HoldItems) -> m.Done:
         # Sequence numbers are per partition, and stored results are per producer id.
         digest = blake2b(m.encode((request.producer_id, numbering.target)), digest_size=8).digest()
         stream = int.from_bytes(digest) >> 1
+        assert request.digest is not None
         sequenced = Sequenced(
             stream, request.epoch, numbering.sequence, numbering.may_start, request.digest
         )

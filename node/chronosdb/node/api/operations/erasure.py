@@ -24,13 +24,11 @@ class ErasureOperations(BaseSession):
         token: bytes = b"",
     ) -> m.Erased:
         """Erase some of a key's events and dead letters; pass the result's `next` to continue."""
-        self._require(m.Erase)
         return await self._backend.eraser.erase(topic, key, after, dry_run=dry_run, token=token)
 
     @operation(Action.DESCRIBE, on_topic, m.DescribeErasure)
     async def describe_erasure(self, topic: str) -> m.ErasureReply:
         """Tell whether the bytes of a topic's erased events have left every replica's files."""
-        self._require(m.DescribeErasure)
         reply = await self._backend.eraser.describe(topic)
         status = reply.status
         shown = [one for one in status.replicas if self._may_describe_topic(one.topic)]

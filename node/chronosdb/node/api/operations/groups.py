@@ -7,10 +7,8 @@ from chronosdb.node.api.leader_requests import on_leader
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_group, on_topic
 from chronosdb.node.fired import dead_letters
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import ListLastLetters
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.dead_letters import LetterRange
@@ -91,7 +89,6 @@ class GroupOperations(BaseSession):
     @operation(Action.ADMINISTER, on_group, m.EvictMember)
     async def evict_member(self, topic: str, group: str, member: str) -> None:
         """Disconnect a member, so that its events go to the other members."""
-        require_level(self._backend.metadata.view, FeatureLevel.V5, m.EvictMember.feature)
         await self._backend.groups.evict(topic, group, member)
 
     @operation(Action.ADMINISTER, on_group, m.DeleteGroup)

@@ -38,7 +38,6 @@ class GuardedOperations(BaseSession):
     @operation(Action.PUBLISH, on_its_topic, m.GuardedReplace, _also)
     def submit_guarded(self, request: m.GuardedReplace, *, done: Done[m.Published]) -> Work | None:
         """Queue a guarded replacement for a partition that this node leads; see `submit_publish`."""
-        self._require(m.Replace)
         batch = EventBatch(request.batch)
         if batch.count != 1:
             raise InvalidArgument(f"a guarded replacement has one event, not {batch.count}")

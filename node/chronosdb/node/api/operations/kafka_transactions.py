@@ -12,10 +12,8 @@ from chronosdb.node.api.kafka.transactions import key_of
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_any_topic, on_group, on_topic
 from chronosdb.node.groups.kafka.values import Caller
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.stored.producer_records import Identity
 from chronosdb.node.peers.fanout_messages import Offsets
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 
 
@@ -110,5 +108,4 @@ class KafkaTransactionOperations(BaseSession):
         return await self._backend.kafka_transactions.unstable(topic, group)
 
     def _key(self, transactional_id: str) -> bytes:
-        require_level(self._backend.metadata.view, FeatureLevel.V2, "a Kafka transaction")
         return key_of(self.principal.name, transactional_id)

@@ -67,15 +67,12 @@ def _check_period(request: m.RestoreCancelled) -> None:
         raise InvalidArgument("the period ends before it begins: until must not be before since")
 
 
-@on_leader(
-    "undo_cancel", m.UndoCancel, Action.CHANGE, audited=True, gated=True, check=_check_period
-)
+@on_leader("undo_cancel", m.UndoCancel, Action.CHANGE, audited=True, check=_check_period)
 @on_leader(
     "restore_cancelled",
     m.RestoreCancelled,
     Action.CHANGE,
     audited=True,
-    gated=True,
     check=_check_period,
 )
 async def _restore(backend: Backend, leader: Partition, request: m.RestoreCancelled) -> m.Restored:

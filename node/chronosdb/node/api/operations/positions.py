@@ -24,10 +24,9 @@ from chronosdb.node.api.kafka.routes import Routes
 from chronosdb.node.api.kafka.time_search import TimeSearch
 from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import on_session, on_topic
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.produce import Forwarded
-from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.raft import TopicInfo
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects, Verb
@@ -100,7 +99,6 @@ class PositionOperations(BaseSession):
         Raises:
             Conflict: the topic is compacted, or a native group still needs one of the events.
         """
-        require_level(self._backend.metadata.view, FeatureLevel.V2, "deleting records")
         leader = await self._numbered(topic, partition)
         await leader.trimmer.delete_before(min(position, leader.end_position))
         return leader.first_position
@@ -136,7 +134,6 @@ class PositionOperations(BaseSession):
         `done` gets the outcome after the commit. If work is returned, the caller must await it
         before it submits the next batch. See `Origin` for `has_ids` and `created_ms`.
         """
-        self._require(m.Replace, "producing with a Kafka client")
         is_plain = sequenced is None and not has_ids and verbs == _ONE_PUBLISH
         events = (single_event(batch) if is_plain else None) or produced_effects(batch, verbs)
         self.policy.charge(len(verbs))

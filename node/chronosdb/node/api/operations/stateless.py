@@ -76,6 +76,4 @@ class StatelessOperations(BaseSession):
     @operation(Action.READ, on_its_topic, m.Replay)
     async def read_replay(self, request: m.Replay) -> ReplayPage:
         """Return about `request.credit` bytes of a replay that does not follow new events."""
-        if request.by == "cancelled":
-            self._require(m.RestoreCancelled, "a replay by cancel time")
         return cast("ReplayPage", await self._router.call(request))

@@ -1,7 +1,6 @@
 """Requests about fired events: their outcomes, their retries, and their withdrawal."""
 
 from functools import partial
-from typing import Final
 
 from chronosdb.node.api import events
 from chronosdb.node.api.access import Action
@@ -13,7 +12,6 @@ from chronosdb.node.fired.reports import check_report
 from chronosdb.node.fired.stories import ids_at
 from chronosdb.node.fired.tallying import tally
 from chronosdb.node.fired.withdrawing import kafka_groups
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import ChangeAt
@@ -25,16 +23,8 @@ from chronosdb.node.peers.task_messages import (
     Tallies,
     TallyTasks,
 )
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.routing import Outcome
-
-#: The request by id whose feature level each action of a `ChangeAt` needs.
-_KINDS: Final[dict[str, type[m.Message]]] = {
-    "change": m.Change,
-    "retry": m.RetryNow,
-    **{kind.reach: kind for kind in (m.Withdraw, m.WithdrawRetries, m.WithdrawRunning)},
-}
 
 
 @on_leader("get_story", m.GetStory, Action.READ)
@@ -47,7 +37,7 @@ async def _get_many(_: Backend, leader: Partition, request: m.GetMany) -> m.GotM
     return await events.get_many(leader, request)
 
 
-@on_leader("cancel_many", m.CancelMany, Action.CHANGE, gated=True)
+@on_leader("cancel_many", m.CancelMany, Action.CHANGE)
 async def _cancel_many(
     backend: Backend, leader: Partition, request: m.CancelMany
 ) -> m.CancelledMany:
@@ -73,17 +63,15 @@ async def _retry_now(backend: Backend, leader: Partition, request: m.RetryNow) -
     return await backend.stories.retry_now(leader, request)
 
 
-@on_leader("stop", m.WithdrawRunning, Action.CHANGE, audited=True, gated=True)
-@on_leader("withdraw_retries", m.WithdrawRetries, Action.CHANGE, gated=True)
-@on_leader("withdraw", m.Withdraw, Action.CHANGE, gated=True)
+@on_leader("stop", m.WithdrawRunning, Action.CHANGE, audited=True)
+@on_leader("withdraw_retries", m.WithdrawRetries, Action.CHANGE)
+@on_leader("withdraw", m.Withdraw, Action.CHANGE)
 async def _withdraw(backend: Backend, leader: Partition, request: m.Withdraw) -> m.Changed:
     return await backend.withdrawer.withdraw_one(leader, request)
 
 
 @on_leader("change_at", ChangeAt, Action.CHANGE, audited=True)
 async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> m.Changed:
-    kind = _KINDS[request.action]
-    require_level(backend.metadata.view, FeatureLevel(kind.level), kind.feature)
     offset = request.offset
     outcome: Outcome = "not_found"
     if request.message_id not in await ids_at(leader, offset):
@@ -104,28 +92,26 @@ async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> 
     return m.Changed(NO_REQUEST, outcome)
 
 
-@on_leader("read_results", ReadResults, Action.READ, gated=True)
+@on_leader("read_results", ReadResults, Action.READ)
 async def _results(backend: Backend, leader: Partition, request: ReadResults) -> Results:
     kafka = kafka_groups(backend.broker, leader)
     return await read_statuses(backend.stories, leader, request.positions, kafka)
 
 
-@on_leader("find_failures", FindFailures, Action.READ, gated=True)
+@on_leader("find_failures", FindFailures, Action.READ)
 async def _find_failures(_: Backend, leader: Partition, request: FindFailures) -> Stretch:
     return await find_failures(leader, request)
 
 
-@on_leader("tally_tasks", TallyTasks, Action.READ, gated=True)
+@on_leader("tally_tasks", TallyTasks, Action.READ)
 async def _tally(backend: Backend, leader: Partition, request: TallyTasks) -> Tallies:
     return await tally(backend.stories, leader, request, kafka_groups(backend.broker, leader))
 
 
-@on_leader("cancel_by_task", m.CancelByTask, Action.CHANGE, audited=True, gated=True)
-@on_leader("stop_where", m.WithdrawRunningWhere, Action.CHANGE, audited=True, gated=True)
-@on_leader(
-    "withdraw_retries_where", m.WithdrawRetriesWhere, Action.CHANGE, audited=True, gated=True
-)
-@on_leader("withdraw_where", m.WithdrawWhere, Action.CHANGE, audited=True, gated=True)
+@on_leader("cancel_by_task", m.CancelByTask, Action.CHANGE, audited=True)
+@on_leader("stop_where", m.WithdrawRunningWhere, Action.CHANGE, audited=True)
+@on_leader("withdraw_retries_where", m.WithdrawRetriesWhere, Action.CHANGE, audited=True)
+@on_leader("withdraw_where", m.WithdrawWhere, Action.CHANGE, audited=True)
 async def _withdraw_where(
     backend: Backend, leader: Partition, request: m.WithdrawWhere | m.CancelByTask
 ) -> m.WithdrawnWhere:

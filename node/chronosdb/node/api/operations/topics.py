@@ -103,19 +103,16 @@ class TopicOperations(BaseSession):
         self, name: str, partitions: int, max_pause_ms: int, *, dry_run: bool = False
     ) -> m.SplitStatus:
         """Begin to multiply a topic's partitions, or only check that it can be done."""
-        self._require(m.SplitTopic)
         return await self._backend.splits.begin(name, partitions, max_pause_ms, dry_run=dry_run)
 
     @operation(Action.DESCRIBE, on_named_topic, m.DescribeSplit)
     async def describe_split(self, name: str) -> m.SplitStatus:
         """Return the status of a topic's present or last split."""
-        self._require(m.DescribeSplit)
         return await self._backend.splits.describe(name)
 
     @operation(Action.ADMINISTER, on_named_topic, m.CancelSplit)
     async def cancel_split(self, name: str) -> m.SplitStatus:
         """Give up a topic's split, unless it has been committed."""
-        self._require(m.CancelSplit)
         return await self._backend.splits.cancel(name)
 
     @operation(Action.ADMINISTER, on_named_topic, m.DeleteTopic)

@@ -3,7 +3,6 @@
 from typing import Final
 
 from chronosdb.common.json_payload import check_json_text
-from chronosdb.common.reuse import transact_kind
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
@@ -103,12 +102,9 @@ class TransactionOperations(BaseSession):
 
     def _check_results(self, request: m.Commit) -> None:
         for text in request.results.values():
-            self._require(m.ReportJobs, "a job's result")
             check_json_text("a result", text, MAX_RESULT_BYTES)
 
     def _admit(self, effects: list[m.TopicEffects]) -> None:
-        self._require(m.Transact)
         for one in effects:
             check_verbs(one.verbs)
-        self._require(transact_kind(effects))
         self.policy.charge(sum(len(one.verbs) for one in effects))

@@ -57,5 +57,4 @@ class WaitOperations(BaseSession):
     @operation(Action.READ, on_its_topic, WatchEnd)
     async def await_end(self, request: WatchEnd) -> None:
         """Wait until an event's story may have ended, or for `wait_ms`. This works on any node."""
-        self._require(WatchEnd)
         await self._backend.waits.await_end(request)

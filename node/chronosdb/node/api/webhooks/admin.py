@@ -25,12 +25,11 @@ from chronosdb.node.configuration.origins import split_url
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.controls import ControlAdmin, controls_of
 from chronosdb.node.groups.pulling.server import pull_mode
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.clocks.clock import Clock
-from chronosdb.raft import FeatureLevel, SwapWebhook, WebhookRecord
+from chronosdb.raft import SwapWebhook, WebhookRecord
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
 
@@ -188,16 +187,14 @@ class WebhookAdmin:
                 )
 
     def _checked(self, given: m.WebhookCredentials | None) -> tuple[dict[str, str] | None, bytes]:
-        """Return the headers or None, and the secret or b"", if the cluster can store them."""
+        """Return the headers or None, and the secret or b""."""
         if given is None:
             return None, b""
-        require_level(self._metadata.view, FeatureLevel.V3, "a webhook's own headers or secret")
         headers = None if given.headers is None else check_headers(given.headers)
         return headers, b"" if given.secret is None else secret_bytes(given.secret)
 
     def _check_key_limits(self, key: Key, mode: str | None) -> None:
         """Refuse limits per key before a group is created that could not have them."""
-        require_level(self._metadata.view, FeatureLevel.V4, "a limit per key")
         if mode != "fair" and key not in self._metadata.view.groups:
             raise InvalidArgument(
                 "a webhook with key_concurrency or key_rate needs the mode 'fair'"
@@ -241,8 +238,8 @@ class WebhookAdmin:
                 return
 
     async def _catch_up(self) -> None:
-        view = await self._metadata.read() if self._fanout.has_peers else self._metadata.view
-        require_level(view, FeatureLevel.V2, "a webhook")
+        if self._fanout.has_peers:
+            await self._metadata.read()
 
     async def _latest(self, key: Key) -> WebhookRecord:
         await self._catch_up()

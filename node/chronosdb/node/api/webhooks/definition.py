@@ -14,14 +14,13 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from chronosdb.common.webhook_credentials import SECRET_PREFIX
 from chronosdb.raft import WebhookRecord
 from chronosdb.wire.errors import Conflict
 
 _KEY_BYTES: Final = 32
-_LEVEL_2_FIELDS: Final = 6
 #: The secrets that may sign a request, including those of unfinished rotations.
 _SECRETS_MAX: Final = 5
 
@@ -51,7 +50,6 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     created_ms: int
     #: The newest is first.
     secrets: tuple[SecretInfo, ...] = ()
-    #: The fields from here on need feature level 3.
     header_names: tuple[str, ...] = ()
     #: Counts the changes of the headers, so that a compare-and-set of the definition covers them.
     headers_version: int = 0
@@ -104,9 +102,8 @@ _decode_vault: Final = msgspec.msgpack.Decoder(Vault).decode
 
 
 def encode_definition(definition: Definition) -> bytes:
-    """Encode a definition, in the format of feature level 2 if that can hold it."""
-    fields = astuple(definition)
-    return _encode(fields if any(fields[_LEVEL_2_FIELDS:]) else fields[:_LEVEL_2_FIELDS])
+    """Encode a definition for the metadata."""
+    return _encode(definition)
 
 
 def own_headers(record: WebhookRecord) -> OwnHeaders:

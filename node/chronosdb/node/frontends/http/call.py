@@ -15,7 +15,6 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.life_cycle import FAILOVER_WAIT_S
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
-from chronosdb.wire.messages import Message, SplitTopic
 
 #: After this time, listings and bulk changes return a partial result.
 _WORK_S: Final = FAILOVER_WAIT_S
@@ -50,15 +49,6 @@ class Call:
         self.partition_count = 0
         self._life = env.life
         self._finish_at_s = trio.current_time() + _WORK_S
-
-    @property
-    def may_split(self) -> bool:
-        """Whether the cluster's feature level allows splits."""
-        return self.may_send(SplitTopic)
-
-    def may_send(self, kind: type[Message]) -> bool:
-        """Tell whether the cluster's feature level allows a message."""
-        return self._service.feature_level >= kind.level
 
     @property
     def is_stopping(self) -> bool:

@@ -80,7 +80,7 @@ _EVENTS: Final = {
     "Published.schedule_ts": "The due time in epoch ms, which is the time of the request if none"
     " was given. Null for a duplicate, which keeps the original's.",
     "Published.age_ms": "How long a duplicate's original has been stored, in ms. Absent with"
-    " `replace` or `if_pending`, and if the partition's leader runs 0.11.0 or earlier.",
+    " `replace` or `if_pending`.",
     "Published.state": "The state of the original if this is a duplicate, or else null.",
 }
 _SELECTIONS: Final = {
@@ -251,7 +251,7 @@ _STORIES: Final = {
     ),
     "WorkerName.client": 'The name of the program or library; by default "http".',
     "cooperative": "Whether it claims suspects, and starts or releases other events within 200 ms.",
-    "sent_ts": "When the lease began, on the leader's clock. Nodes before 0.6.0 omit it.",
+    "sent_ts": "When the lease began, on the leader's clock.",
     "suspicion": "1: claim the event before starting it. 2: also run it alone.",
     "alone_ms": "For how long the event must run alone, if not until it ends.",
     "serial": "The number of this worker's pull, which grows with each request.",
@@ -270,7 +270,7 @@ _STORIES: Final = {
 }
 _STATUSES: Final = {
     "GroupOutcome.status": f"What is known of the job: {', '.join(STATUSES)}. Later versions may add"
-    " others. Null from a leader before 0.12.0.",
+    " others.",
     "GroupOutcome.result": "A succeeded job's result, which is any JSON value; otherwise null.",
     "GroupOutcome.progress": "A running job's latest progress, which is any JSON value, or null.",
     "result_bytes": "The size of the result, or 0. If `result` is null all the same, the story had"
@@ -282,8 +282,8 @@ _STATUSES: Final = {
     "GroupEventQuery.status": "Only the jobs with this status: running, retrying, failed or lost."
     " Separate several with commas.",
     "ReplayQuery.status": "Only the events with this status. Separate several with commas.",
-    "ReplayedEvent.status": "The job's status in that group. A leader before 0.12.0 omits it.",
-    "TaskRuns.statuses": "Their number for each status, without those of leaders before 0.12.0.",
+    "ReplayedEvent.status": "The job's status in that group.",
+    "TaskRuns.statuses": "Their number for each status.",
     "last_failure_ts": "When the last of them has failed or was lost, in epoch ms, if that is known.",
     "JobReport.status": "How the jobs have ended.",
     "JobReport.result": "Any JSON value of up to 1 MiB, for a single receipt.",
@@ -396,7 +396,7 @@ _STATISTICS: Final = {
     "since": "The first cancel time of the period.",
     "until": "The end of the period of cancel times, which is not part of it.",
     "overdue": "Whether events whose due time has passed are delivered at once or skipped.",
-    "cancel_id": "The id of a bulk cancel, which undoes exactly that one. Needs feature level 4.",
+    "cancel_id": "The id of a bulk cancel, which undoes exactly that one.",
     "left_alone": "The events that were not restored, counted by reason.",
     "searched_from": "The time at which the log begins, if that is within the period, in epoch ms.",
     "cancelled_ts": "When the event was cancelled, in epoch ms. Only a replay by cancel time has it.",

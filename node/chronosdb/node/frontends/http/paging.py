@@ -78,7 +78,7 @@ class Listing[Place]:
         while True:
             events, rest = await self._merge(call, dict(places), read, limit)
             if len(partitions) < count or not await call.was_split():
-                return events, _encode(rest, _noted_count(call))
+                return events, _encode(rest, call.partition_count)
             places = _inherited(places, count, count := call.partition_count)
             partitions = range(count)
 
@@ -153,7 +153,7 @@ class Listing[Place]:
             count = call.partition_count
             await each(places, finish)
             if not await call.was_split():
-                return _encode(places, _noted_count(call))
+                return _encode(places, call.partition_count)
             new = _inherited(began, count, call.partition_count)
             places = {index: place for index, place in new.items() if index >= count} | places
 
@@ -188,11 +188,6 @@ def _inherited(places: dict[int, Any], before: int, after: int) -> dict[int, Any
         return place.in_any_topic() if isinstance(place, ReplayPlace) else place
 
     return {i: inherit(places[i % before]) for i in range(after) if i % before in places}
-
-
-def _noted_count(call: Call) -> int:
-    """Return the partition count to put into a cursor, or 0: nodes that cannot split refuse one."""
-    return call.partition_count if call.may_split else 0
 
 
 def _encode(places: dict[int, Any], count: int) -> str | None:

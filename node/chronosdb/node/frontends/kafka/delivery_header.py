@@ -16,7 +16,7 @@ from chronosdb.node.frontends.kafka.record_format import (
     split_headers,
 )
 
-#: Not a `chronos-` name, which nodes of 0.2.0 would refuse. It sorts after those.
+#: It sorts after the `chronos-` names.
 DELIVERY: Final = "chronos.delivery"
 _NAME: Final = DELIVERY.encode()
 

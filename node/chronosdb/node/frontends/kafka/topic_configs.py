@@ -1,6 +1,5 @@
 """The translation between Kafka's topic configs and ChronosDB's topic settings."""
 
-import logging
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -9,13 +8,10 @@ from chronosdb.node.frontends.kafka import config_values as values
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import KafkaError
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Response
-from chronosdb.raft.machine.features import SETTING_LEVELS
 from chronosdb.raft.machine.settings import INERT_PREFIX, TOPIC_SETTINGS
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import MAX_FRAME_BYTES
 from chronosdb.wire.text import quoted
-
-logger = logging.getLogger(__name__)
 
 
 class _Config(NamedTuple):
@@ -71,8 +67,6 @@ _CONFIGS: Final = _KAFKA | {
     if setting not in {"replication", *(config.setting for config in _KAFKA.values())}
 }
 _FIXED: Final = {"unclean.leader.election.enable": "false", "remote.storage.enable": "false"}
-#: Version 0.2.0 accepts any text for these, so a bad value is only logged.
-_LENIENT: Final = ("compression.type", "segment.bytes", "segment.ms", "segment.index.bytes")
 #: Compaction leaves the dedup window alone. This one covers a producer's retries.
 _COMPACTED_WINDOW_MS: Final = 10 * 60_000
 _TOPIC_SOURCE = 1
@@ -82,24 +76,21 @@ _NO_EFFECT: Final = "Has no effect in ChronosDB."
 
 @dataclass(frozen=True, slots=True)
 class TopicConfigs:
-    """Translates configs, given a node's defaults and the cluster's level. Raises KafkaError."""
+    """Translates configs, given a node's defaults. Raises KafkaError."""
 
     defaults: Mapping[str, int]
-    feature_level: int
 
     @classmethod
     async def of(cls, call: Call, replication: int = 1) -> TopicConfigs:
         """Return the translation for topics with this replication factor."""
-        level = (await call.session.describe_routes([])).feature_level
-        return cls(await call.session.default_topic_settings(replication), level)
+        return cls(await call.session.default_topic_settings(replication))
 
     def new_settings(self, configs: Mapping[str, str | None]) -> dict[str, int]:
         """Return the settings of a topic that a Kafka client creates."""
         settings, _ = self.changes({}, configs)
         if settings.get("cleanup") == 0:  # A native `create_topic` without it must still match.
             del settings["cleanup"]
-        if self._is_storable("retention_ignores_offsets"):
-            settings.setdefault("retention_ignores_offsets", 1)
+        settings.setdefault("retention_ignores_offsets", 1)
         return settings
 
     def changes(
@@ -159,21 +150,8 @@ class TopicConfigs:
             if inert_default is not None and number < TOPIC_SETTINGS[setting].low:
                 raise InvalidArgument(f"cannot be {number}")  # noqa: TRY301
         except InvalidArgument as error:
-            if name not in _LENIENT:
-                raise invalid_config(f"{name}: {error.message}") from None
-            logger.warning("ignored the Kafka topic config %s: %s", name, error.message)
-            return None
-        if self._is_storable(setting):
-            return number
-        if inert_default is None and number != self.defaults[setting]:
-            raise invalid_config(
-                f"{name} needs feature level {SETTING_LEVELS[setting]}: upgrade every node, then"
-                " run `chronos cluster upgrade finalize`"
-            )
-        return None
-
-    def _is_storable(self, setting: str) -> bool:
-        return SETTING_LEVELS.get(setting, 0) <= self.feature_level
+            raise invalid_config(f"{name}: {error.message}") from None
+        return number
 
 
 def check_name(name: str) -> None:

@@ -30,13 +30,12 @@ from chronosdb.node.groups.kafka.values import (
     Reason,
     State,
 )
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.random_source import RandomSource
-from chronosdb.raft import FeatureLevel, NodeState
+from chronosdb.raft import NodeState
 from chronosdb.wire.errors import Overloaded
 
 logger = logging.getLogger(__name__)
@@ -166,7 +165,6 @@ class Coordinator:
 
     async def join(self, name: str, request: Join) -> Joined:
         """Join a group, and wait for its next generation."""
-        require_level(self._metadata.view, FeatureLevel.V1, "a Kafka consumer group")
         for topic in sorted(request.topics):
             self._check_joinable(topic, name)
         group = self._group(name, request.caller)

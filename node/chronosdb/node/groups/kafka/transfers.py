@@ -1,7 +1,7 @@
 """Passes the members of a Kafka group to its next coordinator, so that they need not join again.
 
 A member that has to join again cannot commit the record in its hands, which is then repeated (I44).
-A transfer may fail, as to a node of 0.11.0 or earlier. The group then forms again, as after a crash.
+If a transfer fails, the group forms again, as after a crash.
 """
 
 import logging

@@ -22,7 +22,6 @@ from chronosdb.node.broker.router import PULL
 from chronosdb.node.groups.pulling.member import PULL_BYTES
 from chronosdb.node.groups.pulling.server import WATCHES_MAX, pull_mode
 from chronosdb.node.groups.reports import GroupKey
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.stateless_messages import (
@@ -39,7 +38,6 @@ from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded, Timeout
 
@@ -101,10 +99,6 @@ class Puller:
         key = (request.topic, request.group)
         await self._broker.ensure_dead_letter_topic(request.topic)
         await self._prepare(request.topic)
-        if request.cooperative or request.serial:
-            require_level(self._metadata.view, FeatureLevel.V4, "a cooperative or numbered pull")
-        if request.mode == "fair":  # An older node cannot decode this mode.
-            require_level(self._metadata.view, FeatureLevel.V2, "a fair group")
         with suppress(NotFound):
             group = await self._broker.lookup(partial(self._broker.group, *key))
             mode = pull_mode(request.group, group.mode)
@@ -140,8 +134,6 @@ class Puller:
         """Send a verdict to the partition's leader."""
         await self._prepare(request.topic)
         leader = self._router.leader(request.topic, request.partition)
-        if not request.counts and leader != self._fanout.me:
-            require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
         return await self._request(leader, request, LeasesLost)
 
     async def extend(self, request: ExtendLeases) -> dict[int, LeasesLost]:
@@ -149,8 +141,6 @@ class Puller:
 
         A partition is left out if it has no leader, or one that does not answer within `wait_ms`.
         """
-        if self._fanout.has_peers:
-            require_level(self._metadata.view, FeatureLevel.V7, "an extension with a wait")
         await self._prepare(request.topic)
         leaders = self._broker.topic(request.topic).leaders
         me = self._fanout.me
@@ -223,8 +213,6 @@ class Puller:
         return frames
 
     async def _prepare(self, topic: str) -> None:
-        if self._fanout.has_peers:
-            require_level(self._metadata.view, FeatureLevel.V1, "pulling events")
         if topic not in self._metadata.view.topics:
             await self._broker.lookup(partial(self._broker.topic, topic))
         await self._broker.ensure_open(topic)
@@ -268,11 +256,7 @@ class Puller:
 
     async def _lease_from(self, node: str, request: Pull) -> list[m.Deliver]:
         """Ask one leader for events. Raise Timeout early if it is silent and there are others."""
-        if (
-            node == self._fanout.me
-            or self._router.leaders(request.topic) == {node}
-            or self._metadata.view.feature_level < FeatureLevel.V4  # It may not know releases.
-        ):
+        if node == self._fanout.me or self._router.leaders(request.topic) == {node}:
             return (await self._request(node, request, Pulled)).frames
         key = node, request.topic, request.group
         began_s = trio.current_time()

@@ -14,7 +14,6 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.reports import GroupKey
-from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.stateless_messages import (
@@ -28,7 +27,6 @@ from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.life_cycle import LifeCycle
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
-from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
@@ -81,8 +79,6 @@ class LeaseWatcher:
         That is 60 % of the lease grace, which leaves the rest for finding a new leader. It is
         0 if this node is stopping or has too many watches, or a leader does not answer it in time.
         """
-        if self._fanout.has_peers:
-            require_level(self._metadata.view, FeatureLevel.V7, "watching leases")
         key = (request.topic, request.group)
         await self._broker.lookup(partial(self._broker.group, *key))
         if self._count >= MAX_LEASE_WATCHES:

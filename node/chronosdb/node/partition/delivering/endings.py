@@ -20,7 +20,6 @@ from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.stored.records import RetryRow
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome, ignore
-from chronosdb.raft import FeatureLevel
 from chronosdb.sched import Failure, GroupQueue, Lease, RetryRows
 from chronosdb.sched.group import GIVEN_UP
 from chronosdb.sched.lease import Piece
@@ -200,7 +199,6 @@ class Endings:
         """Write RETRY records for failed deliveries, and dead-letter those with no attempts left."""
         group = self._group
         host = self._host
-        error = cause.error if host.failures.is_enabled() else None
         writes = AllOutcomes(outcome)
         members = group.pool.members
         host.failures.write(group.name, group.saved, failures, cause, members, outcome=writes.add())
@@ -208,16 +206,16 @@ class Endings:
             failures = group.stops.spare(failures)
             group.settle_stopped()
         now_ms = host.clock.now_ms()
-        notes_all = host.committer.feature_level() >= FeatureLevel.V9
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
             if f.retry is not None
             else RetryRow(f.position, min(f.attempt + 1, ATTEMPTS_MAX), now_ms, GIVEN_UP)
             for f in failures
-            if notes_all or f.retry is not None
         ]
         dead = [
-            DeadLetter(group.name, group.saved.since_ms, f.position, f.attempt, cause.text, error)
+            DeadLetter(
+                group.name, group.saved.since_ms, f.position, f.attempt, cause.text, cause.error
+            )
             for f in failures
             if f.retry is None
         ]

@@ -11,7 +11,6 @@ from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome
-from chronosdb.raft import FeatureLevel
 from chronosdb.sched import Failure, RunSet
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
 from chronosdb.wire.messages import ErrorTrace, WorkerInfo
@@ -52,10 +51,6 @@ class FailureWriter:
         writing = self._writing.values()
         return any(name == group and position in positions for name, positions in writing)
 
-    def is_enabled(self) -> bool:
-        """Tell whether all nodes can read FAILURE records and the trace headers of dead letters."""
-        return self._committer.feature_level() >= FeatureLevel.V2
-
     def write(
         self,
         group: str,
@@ -71,7 +66,7 @@ class FailureWriter:
         The records are only informative, so they are dropped if the disk or the write queue is
         full. `outcome` is called in either case, without an error.
         """
-        if not (failures and self.is_enabled() and self._committer.has_space()):
+        if not (failures and self._committer.has_space()):
             outcome(None)
             return
         by_id = {cause.member.id: cause.member} if cause.member else members

@@ -63,12 +63,6 @@ class GraceRules:
     grace_ms: int = 0
     #: How long a member keeps its leases without a connection. A killed worker's events wait as long.
     reconnect_ms: int = RECONNECT_MS
-    #: Tells whether every node can read ROSTER records.
-    is_enabled: Callable[[], bool] = lambda: False
-    #: Tells whether every node can read the `last_starts` of a handover.
-    keeps_rates: Callable[[], bool] = lambda: False
-    #: The same for its `pulled`.
-    names_pulled: Callable[[], bool] = lambda: False
     #: Tells since when members can reach this node, in seconds on the monotonic clock. A time in the
     #: future may yet become earlier.
     reachable_s: Callable[[], float] = lambda: 0.0
@@ -206,13 +200,6 @@ class Grace:
         either is done.
         """
         self._track(member)
-        if not self._rules.is_enabled():
-            return True
-        if self._group.saved.roster is None and not self._roster.entries:
-            # The group's first roster lists all known members. They may have leases from before the
-            # upgrade that introduced rosters.
-            for entry in self._sharers:
-                self._roster.add(entry)
         self._roster.add(member.entry)
         self._ask(member)
         if member.entry in self._roster.logged and self._answered.get(member.id, True):
@@ -393,7 +380,7 @@ class Grace:
         last_starts = self._hand_over_rates(now)
         is_needed = holders or last_starts or self._roster.entries or (logged and logged.entries)
         fits = max(len(pieces), len(runs), len(holders)) <= RECORD_ROWS
-        if is_needed and fits and self._rules.is_enabled():
+        if is_needed and fits:
             self.admitted.clear()
             # If we still withhold events after a crash, the handover is inexact and may cover a
             # whole backlog. That must not wait for one HTTP client's lease, so the grace period
@@ -401,7 +388,7 @@ class Grace:
             is_exact = self._is_exact or not self._queue.withheld
             until_ms = pulled_until_ms if is_exact else 0
             is_mixed = PULLERS in holders and (len(holders) > 1 or self._pulled is not None)
-            named = pack_runs(pulled) if is_mixed and self._rules.names_pulled() else None
+            named = pack_runs(pulled) if is_mixed else None
             handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts, named)
             self._roster.hand_over(holders, handover, outcome)
         else:
@@ -419,7 +406,7 @@ class Grace:
 
         They fill at most half a record. From now on, the limiter refuses further starts.
         """
-        if (limiter := self._group.limiter) is None or not self._rules.keeps_rates():
+        if (limiter := self._group.limiter) is None:
             return []
         most = min(_LAST_STARTS_MAX, self._host.record_bytes // (2 * LAST_START_BYTES))
         starts = limiter.hand_over(now.monotonic_ms, most)

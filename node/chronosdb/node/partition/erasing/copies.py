@@ -23,7 +23,6 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import DiskFull, OutOfRange, SegmentInfo, WalError
 from chronosdb.wal.disk import full_disk_is_clean
 
@@ -33,7 +32,7 @@ logger = logging.getLogger(__name__)
 _DELAY_S: Final = 5.0
 #: A node cleans at most this many bytes of log per second.
 _RATE: Final = 64 * 1024 * 1024
-#: The wait for the feature level or for the HIDE records, and after an error.
+#: The wait for the HIDE records, and after an error.
 _RECHECK_S: Final = 10.0
 _RETRY_S: Final = 60.0
 #: A checkpoint counts as this much log. So many of them delete the tables of 100 million ids.
@@ -51,7 +50,6 @@ class CopyRemover:
         identity: PartitionId,
         *,
         ancestry: Callable[[], Ancestry],
-        feature_level: Callable[[], int],
         shared: Indexers,
         lock: LogLock,
         rewriting: trio.Lock,
@@ -69,7 +67,6 @@ class CopyRemover:
         self._identity = identity
         self._name = f"{identity.topic}/{identity.partition}"
         self._ancestry = ancestry
-        self._feature_level = feature_level
         self._shared = shared
         self._lock = lock
         self._rewriting = rewriting
@@ -102,8 +99,7 @@ class CopyRemover:
 
     async def _try_step(self) -> float:
         """Clean a segment or the ids if that is possible now, and return how long to wait afterwards."""
-        is_hidden = self._state.hidden.partitions == self._ancestry().partitions
-        if not is_hidden or self._feature_level() < FeatureLevel.V6:
+        if self._state.hidden.partitions != self._ancestry().partitions:
             return _RECHECK_S
         self._shared.short_of_space.discard(self._identity)
         try:

@@ -24,7 +24,6 @@ ENDINGS: Final = (
     "unreported",
     "silent",
     "evicted",
-    # These need feature level 9.
     "ignored",
     "cancelled",
     "terminated",

@@ -2,7 +2,7 @@
 
 A carried event keeps its offset, publish time and bytes, including the original due time, so that
 duplicates are still recognised. The record adds its current due time and its state: 1 pending,
-2 cancelled (feature level 2), and otherwise 0.
+2 cancelled, and otherwise 0.
 
 Body, little-endian, no padding (r runs of consecutive offsets, n events in all)::
 

@@ -106,12 +106,12 @@ class SettleReason(IntEnum):
     WITHDRAWN = 4
     #: Withdrawn after it had run.
     STOPPED = 5
-    #: A split has moved it to another partition. Needs feature level 5.
+    #: A split has moved it to another partition.
     MOVED = 6
 
 
 #: The reason of a SETTLE record that only requests a stop. Its events are settled later, when their
-#: leases end; see `delivering/stops.py`. Needs feature level 6.
+#: leases end; see `delivering/stops.py`.
 STOP_REQUEST: Final = 7
 
 
@@ -156,9 +156,9 @@ class FailureNote(msgspec.Struct, frozen=True, array_like=True):
     counts: bool
     error: ErrorTrace | None
     worker: WorkerInfo | None
-    #: A job status. "failed" and "retried" need feature level 8, and all others level 9.
+    #: A job status.
     outcome: str = ""
-    #: The JSON result of one job that has succeeded. Needs feature level 9.
+    #: The JSON result of one job that has succeeded.
     result: str = ""
 
     @property
@@ -234,9 +234,9 @@ class Handover(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     pulled_until_ms: int
     #: False if `runs` also has events that were withheld after a crash, and so may be a backlog.
     is_exact: bool = True
-    #: The keys that wait for their rate, each with the time of its last start (feature level 5).
+    #: The keys that wait for their rate, each with the time of its last start.
     last_starts: list[tuple[bytes, int]] = []
-    #: The part of `runs` that HTTP clients may hold, if other members hold some too (feature level 6).
+    #: The part of `runs` that HTTP clients may hold, if other members hold some too.
     pulled: bytes | None = None
 
 

@@ -66,7 +66,7 @@ class KafkaEntry(Entry, frozen=True, array_like=True, gc=False):
 
 
 class _Enqueued(Entry, frozen=True, array_like=True, gc=False):
-    """An entry in an ENQUEUE record. Only a `KafkaEntry` has the last field (feature level 6)."""
+    """An entry in an ENQUEUE record. Only a `KafkaEntry` has the last field."""
 
     offset: Group | bool | None = False
 

@@ -151,11 +151,11 @@ class Survivors:
         )
         return cls(table, end, _thinned(met, table["positions"][table["is_tombstone"]]))
 
-    def records(self, carried_bytes: int, record_bytes: int, *, dated: bool) -> Iterator[Keep]:
+    def records(self, carried_bytes: int, record_bytes: int) -> Iterator[Keep]:
         """Yield the bodies of the KEEP records, given the size of the pass's CARRY records.
 
-        With `dated`, the first record lists when each pass met its tombstones. Without that list,
-        the next pass assumes that this one was the first to meet them all.
+        The first record lists when each pass met its tombstones. If an old record lacks that list,
+        the next pass assumes that its pass was the first to meet them all.
         """
         table = self._table
         start = 0
@@ -166,7 +166,7 @@ class Survivors:
             some = table[at : at + size]
             stop = table["positions"].item(at + size) if at + size < len(table) else self._end
             columns = b"".join([some[name].tobytes() for name in Rows._fields])
-            yield Keep(start, stop, *details, columns, self._met if dated and not at else [])
+            yield Keep(start, stop, *details, columns, [] if at else self._met)
             start = stop
 
 

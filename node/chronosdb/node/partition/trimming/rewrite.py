@@ -27,8 +27,7 @@ _OVERHEAD = 128
 class CarryProposal:
     """A proposal that copies events from expired segments to the end of the log.
 
-    Each copy records the event's current due time and its state. `upgraded` says whether the
-    cluster has feature level 2, which adds the state "cancelled".
+    Each copy records the event's current due time and its state.
     """
 
     #: This may be refused under load. Nothing is deleted then, and the next pass tries again.
@@ -36,8 +35,7 @@ class CarryProposal:
     exclusive = True
     acks = Acks.QUORUM
 
-    def __init__(self, load: Load, upgraded: bool, outcome: Outcome) -> None:
-        self._upgraded = upgraded
+    def __init__(self, load: Load, outcome: Outcome) -> None:
         self._load = load
         self._outcome = outcome
         self.nbytes = load.nbytes + _OVERHEAD
@@ -46,7 +44,7 @@ class CarryProposal:
         load = self._load
         timers = staging.state.timers
         pending = _among(timers.pending, load.offsets)
-        cancelled = _among(timers.cancelled, load.offsets) if self._upgraded else None
+        cancelled = _among(timers.cancelled, load.offsets)
         if erased := rows_among(staging.state.erasures.offsets, load.offsets):
             load.blank(erased)
         due_ms = load.due_ms.copy()

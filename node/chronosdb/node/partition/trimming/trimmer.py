@@ -143,10 +143,6 @@ class LogTrimmer:
         #: For each pass whose copies are still in the log: their end LSN, their mean size, and the
         #: offsets of those that are still pending.
         self._carried: deque[tuple[int, float, PendingSet]] = deque()
-        #: Whether the cluster has feature level 2, as of the running pass.
-        self._upgraded = False
-        #: Whether it has feature level 3, at which KEEP records date their tombstones.
-        self._dated = False
         self._stamp_ms = 0
         #: Up to here, the open segment holds only restated live state.
         self._restated_lsn = 0
@@ -191,27 +187,21 @@ class LogTrimmer:
         """Abort the running retention pass at its next step."""
         self._stopping = True
 
-    async def run(
-        self, now_ms: int, *, stamp_ms: int = 0, upgraded: bool = True, dated: bool = True
-    ) -> None:
+    async def run(self, now_ms: int, *, stamp_ms: int = 0) -> None:
         """Delete the segments that are past retention. After a failure, the next call retries.
 
-        Segments are sealed early only if the cluster is `upgraded` to feature level 2, and
-        tombstones are `dated` from level 3 on. Their date is `stamp_ms`, if the trusted time `now_ms`
-        lags behind that.
+        Tombstones get the date `stamp_ms`, if the trusted time `now_ms` lags behind that.
         """
         async with self.passing:
             self.shortage = None
-            self._dated = dated
             self._stamp_ms = max(now_ms, stamp_ms)
             self._outdated = False
-            self._upgraded = upgraded
             self.checked_ms = now_ms
             self._checked_lsn = self._log.end_lsn
             try:
                 # A stopping partition may already have closed the log.
                 with suppress(Overloaded, CorruptRecord):  # Older segments can go regardless.
-                    if upgraded and not self._stopping and await self._must_seal(now_ms):
+                    if not self._stopping and await self._must_seal(now_ms):
                         await self._write(seal)
                 has_deleted = self._state.deleted_below > self._state.trimmed_position
                 is_limited = (self.limits or has_deleted) and not self._stopping
@@ -398,11 +388,9 @@ class LogTrimmer:
     async def _trim(self, deletable: Sequence[SegmentInfo], now_ms: int) -> None:
         """Delete the `deletable` segments, in the steps that the module's docstring lists."""
         cut = deletable[-1].end
-        if self._upgraded:
-            await read_retrying(lambda: self._state.dedup.endings.slide(self._window_lsn(now_ms)))
+        await read_retrying(lambda: self._state.dedup.endings.slide(self._window_lsn(now_ms)))
         cancelled = self._state.timers.cancelled.between(0, cut.offset)
-        if self._upgraded:
-            cancelled.discard_all(self._state.dedup.endings.below(cut.offset))
+        cancelled.discard_all(self._state.dedup.endings.below(cut.offset))
         cancelled.add_all(self._state.hidden.unfired)
         # A maximum-size batch grows slightly in a CARRY record.
         largest = self._record_bytes + self._record_bytes // 4
@@ -458,7 +446,7 @@ class LogTrimmer:
         if survivors is not None:
             if state.deleted_below:  # Survivors outlive their FIRE records.
                 await self._write(partial(log_start, state.deleted_below, self._check_running))
-            for body in survivors.records(nbytes, self._record_bytes, dated=self._dated):
+            for body in survivors.records(nbytes, self._record_bytes):
                 await self._write(partial(keep, body))
         elif state.kept:
             await self._write(partial(keep, Keep(0, 0, ENDED, 0, None, b"")))
@@ -497,7 +485,7 @@ class LogTrimmer:
                     raise Overloaded(
                         "the disk filled up while copying still-needed events out of old segments"
                     )
-                await self._write(partial(CarryProposal, step, self._upgraded))
+                await self._write(partial(CarryProposal, step))
                 carried.add_many(step.offsets)
                 nbytes += step.nbytes
             await trio.sleep(0 if self.limits.compacts else _PAUSE_S)

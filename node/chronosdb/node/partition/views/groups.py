@@ -34,7 +34,7 @@ class GroupState:
     since_ms: int = 0
     #: The text that a Kafka client committed with its offset.
     metadata: str = ""
-    #: None if members may hold leases without a record, as they do below feature level 4.
+    #: None until the group's first ROSTER record.
     roster: Roster | None = None
     #: None unless a split has met running events.
     loans: Loans | None = None

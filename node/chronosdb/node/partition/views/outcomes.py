@@ -43,7 +43,7 @@ _TAG_AT: Final = len(_ROWS) + _KEY.size - 1
 _VALUE: Final = struct.Struct("<qq")
 #: A stop's row goes on with the log time of its request, and then the name of its user.
 _STOP: Final = struct.Struct("<q")
-#: The row of a note goes on with its attempt and its log time, unless a version before 0.12.0 wrote it.
+#: The row of a note goes on with its attempt and its log time, except in old checkpoints.
 _NOTE: Final = struct.Struct("<Hq")
 #: Tags from this on are failures, and lower ones the reason of a SETTLE record. The first `FAILURES_KEPT`
 #: attempts have a tag each. Later attempts reuse another `FAILURES_KEPT` tags in rotation.
@@ -137,7 +137,7 @@ def by_group(marks: Iterable[Mark]) -> dict[str, list[Mark]]:
 class _Head(msgspec.Struct, frozen=True, array_like=True):
     created_at: dict[str, tuple[int, int]]
     withdrawn: bytes
-    #: A version before 0.12.0 leaves these out.
+    #: Old checkpoints lack these.
     resets: dict[str, tuple[list[tuple[int, int]], bytes]] = {}
     early: list[tuple[str, Runner, bytes]] = []
 

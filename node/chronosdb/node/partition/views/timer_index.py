@@ -22,7 +22,6 @@ from chronosdb.node.partition.stored.due import Due, Mark, joined
 from chronosdb.node.partition.stored.view import Changes
 from chronosdb.node.partition.views import slices, timer_runs
 from chronosdb.node.partition.views.timer_runs import Catalog
-from chronosdb.raft import FeatureLevel
 from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue
 
@@ -184,7 +183,7 @@ class TimerIndex:
         self._saved = self._next
 
     def _may_write_runs(self) -> bool:
-        return self._feature_level() >= FeatureLevel.V7
+        return True
 
     def _recent(self, start: Mark, stop: Mark) -> list[Due]:
         runs = [*self._saving.ordered(), *self._unsaved.ordered()]

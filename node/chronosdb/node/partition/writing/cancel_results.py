@@ -1,4 +1,4 @@
-"""The stored results that let a bulk cancel be undone exactly. They need feature level 4.
+"""The stored results that let a bulk cancel be undone exactly.
 
 Each record of a bulk cancel stores a result under the cancel's id. Cancelling an event that is
 cancelled already changes nothing, but stores a result too, which the undo respects. The results last
@@ -10,7 +10,6 @@ from hashlib import blake2b
 from typing import NamedTuple, TypeAlias
 
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 
 #: Returns the stored results that exist for some result ids.
@@ -44,9 +43,7 @@ def note_bulk(staging: Staging, cancel_id: str) -> Draft:
 
 def is_new_repeat(staging: Staging, offset: int) -> bool:
     """Tell whether a further cancel of a cancelled event has to be recorded."""
-    return staging.feature_level() >= FeatureLevel.V4 and not staging.stored_result(
-        _event_result_id(offset)
-    )
+    return not staging.stored_result(_event_result_id(offset))
 
 
 def note_repeats(staging: Staging, offsets: Iterable[int]) -> list[Draft]:

@@ -260,11 +260,7 @@ class CommitLoop:
         """
         journal = self._journal
         self._is_wanted = False
-        if (
-            journal is None
-            or self._is_low_on_space
-            or self._is_stopping
-        ):
+        if journal is None or self._is_low_on_space or self._is_stopping:
             return
         nbytes = journal.nbytes
         if nbytes >= _TRIM_BYTES and not self._trimming.locked():

@@ -59,7 +59,6 @@ from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import (
     CorruptRecord,
     DiskFull,
@@ -167,7 +166,6 @@ class Committer:
         "early_ack_lsn",
         "end_offset",
         "end_position",
-        "feature_level",
         "listeners",
         "on_fired",
         "stamper",
@@ -187,13 +185,10 @@ class Committer:
         counters: Counters,
         limits: Limits,
         name: str,
-        feature_level: Callable[[], int],
         created_ms: int,
         replication: Replication | None,
     ) -> None:
         self._env = env
-        #: Returns the cluster's feature level, once this node leads the partition.
-        self.feature_level = feature_level
         self._replication = replication  #: None on a standalone node.
         self._loop = loop
         self._log = log
@@ -257,12 +252,8 @@ class Committer:
 
         Otherwise the correction would wait for the partition's next write.
         """
-        if self._cycle.phase is IDLE and self._must_correct(self._env.clock.now_ms()):
+        if self._cycle.phase is IDLE and self.stamper.needs_correction(self._env.clock.now_ms()):
             self._loop.writers.soon(self._turn)
-
-    def _must_correct(self, now_ms: int) -> bool:
-        """Tell whether the log's time is ahead of the clock, and the cluster can correct it."""
-        return self.stamper.needs_correction(now_ms) and self.feature_level() >= FeatureLevel.V4
 
     def submit(self, proposal: Proposal, *, awaited: bool = True) -> None:
         """Queue a proposal. The outcome is reported later through its callbacks.
@@ -564,7 +555,6 @@ class Committer:
             next_offset,
             self._limits,
             slide,
-            self.feature_level,
         )
         decisions = Decisions(staging)
         for item in gather_singles(proposals) if proposals else ():
@@ -624,7 +614,7 @@ class Committer:
             and not is_exclusive
             # No record may be added to the former epoch. `review_time` corrects the time later.
             and decisions.staging.epoch == self._state.epoch
-            and self._must_correct(now_ms)
+            and self.stamper.needs_correction(now_ms)
         ):
             decisions.drafts.insert(0, self.stamper.correction(now_ms, self._state.epoch))
         group = decisions.group()

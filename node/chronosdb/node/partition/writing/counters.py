@@ -126,7 +126,7 @@ class Counters:
     repeated: Counter[str] = field(default_factory=Counter)
     #: Members that did not report their leases to a new leader, once per partition.
     missing_members: int = 0
-    #: Failures that used an attempt, the last one included. Needs feature level 2.
+    #: Failures that used an attempt, the last one included.
     failed: int = 0
     #: Acked jobs by the status that a record has given them. A plain ack is not counted.
     noted: Counter[str] = field(default_factory=Counter)

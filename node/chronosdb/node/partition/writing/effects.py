@@ -24,7 +24,6 @@ from chronosdb.node.partition.writing import cancel_results, deadlines, links
 from chronosdb.node.partition.writing.changes import check_reschedule
 from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.staging import Existing, Staging
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.effects import CHANGES, UNTIL_STARTED, Effects, Terms, Verb
@@ -252,7 +251,7 @@ class EffectPlan:
                 return self._links.get(newest)
             return links.earlier(self._staging.state, newest, self._staging.stored_result)
         if newest >= self._first_offset:
-            return newest if self._staging.feature_level() >= FeatureLevel.V5 else None
+            return newest
         return links.last_fired(self._staging, newest)
 
     def _fired_to_keep(self, i: int, newest: int) -> int | None:

@@ -2,7 +2,7 @@
 
 The dedup index knows only an id's newest event. A *link* leads from an event to the last one that
 had fired under its id when it was stored. An event can be reached for as long as the index would
-have known it, and its link lasts at least as long. Links need feature level 5.
+have known it, and its link lasts at least as long.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +13,6 @@ from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.views.stored_results import LINK_PREFIX
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 
 _Stored: TypeAlias = Callable[[bytes], int | None]
@@ -56,8 +55,6 @@ def last_fired(staging: Staging, newest: int) -> int | None:
     `newest` is the id's newest event. That is the target if it has fired. Otherwise its own link is
     passed on.
     """
-    if staging.feature_level() < FeatureLevel.V5:
-        return None
     if staging.event_state(newest) is EventState.FIRED:
         return newest
     return earlier(staging.state, newest, staging.stored_result)

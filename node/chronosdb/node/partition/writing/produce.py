@@ -19,7 +19,6 @@ from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.effects import EffectPlan, Reads, enqueue
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome, PublishProposal
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW, RELATIVE
@@ -55,8 +54,8 @@ class Sequenced(NamedTuple):
     sequence: int
     #: Whether a producer that the partition does not know, or has forgotten, may start here.
     may_start: bool
-    #: 63 bits that identify the keys, values and headers. None if an older node received the batch.
-    digest: int | None = None
+    #: 63 bits that identify the keys, values and headers.
+    digest: int
 
     def within(self, partition: int) -> Sequenced:
         """Return this place under an id that only one partition uses for the producer.
@@ -83,7 +82,7 @@ class NumberedBatch:
         self._state_id = _PRODUCER_RESULT_ID.pack(producer_id)
         self._result_id = _BATCH_RESULT_ID.pack(producer_id, epoch, sequence, count)
         self._digest_id = _DIGEST_PREFIX + self._result_id
-        self._reuse_id = self._digest_id + (digest or 0).to_bytes(8)
+        self._reuse_id = self._digest_id + digest.to_bytes(8)
         self._reuses_numbers = False
         #: The result of the batch's first attempt, or None if this is no retry.
         self.earlier_result = self._find(sequenced)
@@ -93,10 +92,11 @@ class NumberedBatch:
         store = self._staging.store_result
         if self._reuses_numbers:
             return [store(self._reuse_id, result)]
-        drafts = [store(self._result_id, result), store(self._state_id, self._following)]
-        if self._digest is not None and self._staging.feature_level() >= FeatureLevel.V7:
-            drafts.append(store(self._digest_id, self._digest))
-        return drafts
+        return [
+            store(self._result_id, result),
+            store(self._state_id, self._following),
+            store(self._digest_id, self._digest),
+        ]
 
     def _find(self, sequenced: Sequenced) -> int | None:
         stored = self._staging.stored_result

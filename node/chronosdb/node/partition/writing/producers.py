@@ -13,7 +13,6 @@ from chronosdb.node.partition.stored.relay_records import KafkaEntry
 from chronosdb.node.partition.views.outbox import size_in_memory
 from chronosdb.node.partition.writing import produce
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import Conflict, InvalidArgument, Overloaded
 
@@ -113,7 +112,7 @@ def end(staging: Staging, key: bytes, identity: Identity, *, commit: bool) -> Dr
     if producer.status is not Status.OPEN:
         raise Refusal.INVALID_TXN_STATE.error("the producer has no open transaction")
     draft = _stage(staging, {key: replace(producer, status=status, since_ms=staging.now_ms)})
-    if commit or staging.feature_level() < FeatureLevel.V7:
+    if commit:
         return draft
     abort = max(staging.now_ms, _last_abort(staging, identity) + 1)
     return records.atomic([draft, staging.store_result(_abort_result_id(identity), abort)])

@@ -344,7 +344,7 @@ class SettleProposal:
         return self._note_bytes + note.nbytes < _JOINED_BYTES
 
     def add_note(self, note: records.FailureNote) -> None:
-        """Add a note to the record. This needs feature level 9."""
+        """Add a note to the record."""
         self._notes += (note,)
         self._note_bytes += note.nbytes
 

@@ -67,7 +67,6 @@ class Staging(Struct):
     #: Brings the dedup window up to date, and returns whether that was necessary.
     slide_window: Callable[[], bool]
     #: Returns the cluster's feature level.
-    feature_level: Callable[[], int]
     #: The batches of this group, in offset order, each with a map from message id to offset.
     published: list[tuple[Stored, Mapping[bytes, int]]] = []
     #: The ids of the first `_merged` batches. Built lazily: most groups have only one batch.

@@ -91,7 +91,7 @@ class Timekeeper:
         self._stepped_ms = steady_ms
         #: The voters' system clocks. Invariant: all were requested after our last step.
         self._votes: dict[str, Vote] = {}
-        #: Likewise the voters' node times. Nodes before 0.6.0 do not report those.
+        #: Likewise the voters' node times.
         self._time_votes: dict[str, Vote] = {}
         self._majority = 1
         self._tied_ms: int | None = None

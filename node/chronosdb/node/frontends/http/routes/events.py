@@ -1,7 +1,6 @@
 """Endpoints that get, cancel and reschedule an event by its id; see `chronosdb.wire.routing`."""
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
@@ -26,7 +25,7 @@ from chronosdb.node.frontends.http.models import (
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound, ProtocolError
+from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.event import check_message_id
 from chronosdb.wire.messages.base import Count, PartitionId
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
@@ -123,7 +122,7 @@ async def cancel_event(
         request = ChangeAt(
             topic, *place, raw_id, kind.reach if kind else "change", key=query.raw_key()
         )
-        outcome = await _change_at(call, request, cancel)
+        outcome = await _change_at(call, request)
     else:
         outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
     if outcome == "already_fired":
@@ -143,7 +142,7 @@ async def reschedule_event(
     if place := place_of(query.partition, query.offset):
         raw_id = check_message_id(message_id)
         request = ChangeAt(topic, *place, raw_id, "change", due, query.raw_key())
-        outcome = await _change_at(call, request, move)
+        outcome = await _change_at(call, request)
     else:
         outcome = await _change(call, topic, message_id, query.raw_key(), move)
     if outcome != "rescheduled":
@@ -259,29 +258,14 @@ def place_of(partition: int | None, offset: int | None) -> tuple[int, int] | Non
     return None
 
 
-async def send_change(call: Call, request: ChangeAt, by_id: _Change) -> Outcome:
-    """Have a partition's leader change the event at an offset.
-
-    A leader of 0.7.0 knows only ids. It is asked with `by_id`, provided that this is the id's newest
-    event. A withdrawal then also reaches the earlier ones.
-    """
-    with suppress(ProtocolError):
-        return cast("Outcome", (await call.retry(call.session.on_leader, request)).outcome)
-    event = request.topic, request.partition, request.message_id
-    newest = await call.retry(call.session.get, *event)
-    if not newest.state:
-        return "not_found"
-    if newest.offset != request.offset:
-        raise Conflict(
-            "this is not the newest event of its id, and the partition's leader is too old to change"
-            " it by its offset: finish the upgrade"
-        )
-    return await call.retry(by_id, *event, key=request.key)
+async def send_change(call: Call, request: ChangeAt) -> Outcome:
+    """Have a partition's leader change the event at an offset."""
+    return cast("Outcome", (await call.retry(call.session.on_leader, request)).outcome)
 
 
-async def _change_at(call: Call, request: ChangeAt, by_id: _Change) -> Outcome:
+async def _change_at(call: Call, request: ChangeAt) -> Outcome:
     """Apply a change to the event at an offset, and return the outcome. Raises NotFound."""
-    if (outcome := await send_change(call, request, by_id)) == "not_found":
+    if (outcome := await send_change(call, request)) == "not_found":
         where = f" at offset {request.offset} of partition {request.partition}"
         raise _unknown(request.topic, request.message_id.decode(), where)
     return outcome

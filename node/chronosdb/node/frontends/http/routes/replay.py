@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import zip_longest
 from typing import Final, TypeAlias
 
 import trio
@@ -33,7 +32,7 @@ from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_sha
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import Conflict, InvalidArgument
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.replay import REPLAYED_STATES, ReplayBy
 from chronosdb.wire.statuses import STATUSES
 
@@ -164,7 +163,7 @@ def _reader(
     call: Call, query: ReplayQuery, rows: int
 ) -> Callable[[m.Replay], Awaitable[ReplayPage]]:
     """Choose how to read a partition's next events."""
-    if query.selects_failures and query.raw_key() is None and call.may_send(FindFailures):
+    if query.selects_failures and query.raw_key() is None:
         return partial(_read_failures, call, query)
     return partial(_read_last, call, rows) if query.newest_first else call.session.read_replay
 
@@ -190,10 +189,8 @@ async def _with_outcomes(
     for at in range(0, len(request.positions), MAX_RESULTS):
         some = replace(request, positions=request.positions[at : at + MAX_RESULTS])
         results = await call.session.on_leader(some)
-        if wanted and not results.statuses:
-            raise Conflict("a partition's leader is too old to tell statuses: finish the upgrade")
-        for (outcome, reason), status, cause in zip_longest(
-            results.rows, results.statuses, results.causes
+        for (outcome, reason), status, cause in zip(
+            results.rows, results.statuses, results.causes, strict=True
         ):
             row = rows.popleft()
             if query.outcome in {None, outcome} and (not wanted or status in wanted):

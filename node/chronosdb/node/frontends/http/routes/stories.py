@@ -52,7 +52,6 @@ from chronosdb.wire.event import check_message_id
 from chronosdb.wire.messages.base import Count, PartitionId
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.stories import MAX_GROUP_EVENTS, ActiveState
-from chronosdb.wire.routing import Outcome
 from chronosdb.wire.statuses import FAILURES
 
 routes: Final = Routes("Stories")
@@ -285,13 +284,9 @@ async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) 
         result.count += done.count
         return done.next
 
-    async def by_id(_topic: str, partition: int, *_: object, **__: object) -> Outcome:
-        await step(partition, None)
-        return "rescheduled" if result.count else "not_found"
-
     if ids and (place := place_of(body.partition, body.offset)):
         request = ChangeAt(topic, *place, ids[0], "retry", group=group)
-        result.count = int(await send_change(call, request, by_id) == "rescheduled")
+        result.count = int(await send_change(call, request) == "rescheduled")
     else:
         result.stop_at(await _LISTING.walk(call, partitions, step, body.cursor))
     return result

@@ -83,15 +83,7 @@ export async function whoami() {
   return identity;
 }
 
-/** Return the timeline, or only the topics while a rolling upgrade makes counts unavailable. */
-export async function overview() {
-  try {
-    return await get("/timeline");
-  } catch (error) {
-    if (error.status !== 409) throw error;
-    return { axes: [], ...(await get("/topics")) };
-  }
-}
+export const overview = () => get("/timeline");
 
 /** Make a handler that turns a failure with one of these statuses into null. */
 export const nullIf =

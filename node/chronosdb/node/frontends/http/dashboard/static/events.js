@@ -235,11 +235,7 @@ async function list({ axes, topics }, params) {
       });
     const { status, outcome } = params;
     const outcomes = state === "fired" && { outcomes: true, status, outcome };
-    // During a rolling upgrade there are no outcomes yet.
-    const page =
-      outcomes && !status && !outcome
-        ? ((await read(outcomes).catch(nullIf(409))) ?? (await read()))
-        : await read(outcomes);
+    const page = await read(outcomes);
     if (!page.events.length && !page.next) return null;
     const count = page.next || params.cursor ? known.get(topic) : page.events.length;
     const more = params.topic
@@ -385,18 +381,17 @@ const changeOne = (topic, event, when) =>
 export async function event(params) {
   const { topic, id } = params;
   const told = (where) => fetchEvent(topic, { ...params, ...where }, "story");
-  // A split may have moved the event. During a rolling upgrade there are no stories yet.
+  // A split may have moved the event.
   const found =
-    (params.offset && (await told().catch(nullIf(404, 409)))) ||
-    (await told({ partition: null, offset: null }).catch(nullIf(409))) ||
-    (await fetchEvent(topic, params));
-  if (found.groups?.some(hasFailed)) {
+    (params.offset && (await told().catch(nullIf(404)))) ||
+    (await told({ partition: null, offset: null }));
+  if (found.groups.some(hasFailed)) {
     const copy = { message_id: copyId(found), ...keyOf(found), max_payload: 0 };
     found.copy = await get(path`/topics/${topic}/event`, copy).catch(nullIf(404));
   }
-  const isQueued = found.groups?.some(({ state }) => state === "waiting");
-  const isRetrying = found.groups?.some(({ state }) => state === "retrying");
-  const isRunning = found.groups?.some(({ state, stop_ts }) => state === "running" && !stop_ts);
+  const isQueued = found.groups.some(({ state }) => state === "waiting");
+  const isRetrying = found.groups.some(({ state }) => state === "retrying");
+  const isRunning = found.groups.some(({ state, stop_ts }) => state === "running" && !stop_ts);
   const tools = actions("", (change) => ({
     subject: `${id} in ${topic}`,
     run: (_resume, fields) => changeOne(topic, found, change(fields)),

@@ -1,10 +1,10 @@
 // Charts of the last hour: rates, the share of attempts that failed, and lateness.
 
-import { get, now, nullIf } from "./api.js";
+import { get, now } from "./api.js";
 import { lineChart, linearScale, logScale, shareScale, swatch } from "./charts.js";
 import { h } from "./dom.js";
 import { compact, duration, percent, second, sum } from "./format.js";
-import { card, notice } from "./widgets.js";
+import { card } from "./widgets.js";
 
 const PERIOD_MS = 10_000;
 /** Periods are joined so that a chart has at most about this many points. */
@@ -17,8 +17,7 @@ let latest = {};
 
 export async function history(topic) {
   if (latest.topic !== topic || !(Math.abs(now() - latest.data?.now_ms) < PERIOD_MS / 2))
-    latest = { topic, data: await get("/history", { topic }).catch(nullIf(409)) };
-  if (!latest.data) return notice("The history appears once the upgrade is finalized.");
+    latest = { topic, data: await get("/history", { topic }) };
   const { periods, complete_ms } = latest.data;
   const points = joined(periods);
   const chart = (title, lines, { scale, format, idle, keys }) => {

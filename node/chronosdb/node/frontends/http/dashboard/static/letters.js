@@ -1,6 +1,6 @@
 // Dead letters by topic and cause, and retrying or purging them.
 
-import { get, nullIf, overview, path, request, topicIn } from "./api.js";
+import { get, overview, path, request, topicIn } from "./api.js";
 import { PREVIEW_BYTES, contentColumn, details, fetchEvent, keyLink, keyOf, nameColumns } from "./content.js";
 import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
@@ -127,11 +127,9 @@ async function lettersOf(params) {
     throw new Error("The times in the URL must be epoch milliseconds.");
   const selection = { group, reason, cause, task, since, before };
   const filter = { ...selection, contains: q, cursor, limit: 50, max_payload: PREVIEW_BYTES };
-  // During a rolling upgrade, letters can only be listed oldest first, and have no tally.
-  const tally = await get(`${route}/causes`).catch(nullIf(409));
-  const isOldest = params.oldest || !tally;
-  const page = await get(route, { ...filter, newest_first: !isOldest });
-  const total = tally && !tally.more ? tally.count : null;
+  const tally = await get(`${route}/causes`);
+  const page = await get(route, { ...filter, newest_first: !params.oldest });
+  const total = tally.more ? null : tally.count;
   if (total === 0) return [total, none()];
   const here = { ...params, cursor: null };
   const columns = [
@@ -165,21 +163,21 @@ async function lettersOf(params) {
       " selected",
     );
   const list = card(
-    [isOldest ? "Oldest first " : "Newest first ", muted(cause ?? reason ?? (group && `of ${group}`))],
+    [params.oldest ? "Oldest first " : "Newest first ", muted(cause ?? reason ?? (group && `of ${group}`))],
     [
       (cause || reason) && linkButton("All causes", "dead-letters", { topic }),
       group && linkButton("All groups", "dead-letters", { topic }),
       search,
       // A bulk change cannot select by text, so it would reach letters that are not listed.
       !q && matchActions(topic, selection),
-      tally && linkButton("Reverse", "dead-letters", { ...here, oldest: params.oldest ? null : 1 }),
+      linkButton("Reverse", "dead-letters", { ...here, oldest: params.oldest ? null : 1 }),
     ],
     page.dead_letters.length
       ? selectable(page.dead_letters, columns, (letter) => letter.message_id, selected)
       : h("div.idle", {}, "No dead letters on this page match"),
     pager("dead-letters", params, page.next),
   );
-  return [total, [tally && causes(topic, tally), filters(here), list]];
+  return [total, [causes(topic, tally), filters(here), list]];
 }
 
 function filters(params) {

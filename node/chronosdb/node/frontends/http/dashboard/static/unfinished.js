@@ -1,6 +1,6 @@
 // The lists of a group's retrying and running events.
 
-import { get, nullIf, path } from "./api.js";
+import { get, path } from "./api.js";
 import { PREVIEW_BYTES, contentColumn, eventLink, nameColumns } from "./content.js";
 import { h } from "./dom.js";
 import { withdrawButton } from "./events.js";
@@ -30,20 +30,17 @@ async function listOf(params, state, count) {
   const { topic, name, cursor } = params;
   const isRetrying = state === "retrying";
   const limit = params.state ? 50 : 5;
-  const read = (by) =>
-    get(path`/topics/${topic}/groups/${name}/events`, {
-      [by]: state,
-      cursor,
-      max_payload: PREVIEW_BYTES,
-      // The longest jobs are chosen among all, and a large page needs the fewest rounds for that.
-      ...(isRetrying ? { limit } : { order: "longest", limit: LONGEST }),
-    });
-  // Only a status includes the jobs that were acked early. A rolling upgrade has none yet.
-  const page = (await read("status").catch(nullIf(409))) ?? (await read("state"));
+  const page = await get(path`/topics/${topic}/groups/${name}/events`, {
+    status: state, // Unlike a state, it includes the jobs that were acked early.
+    cursor,
+    max_payload: PREVIEW_BYTES,
+    // The longest jobs are chosen among all, and a large page needs the fewest rounds for that.
+    ...(isRetrying ? { limit } : { order: "longest", limit: LONGEST }),
+  });
   const hasMore = Boolean(page.next) || (!params.state && page.events.length > limit);
   if (!params.state) page.events.splice(limit);
   // An event may have moved on while it was being listed.
-  const rows = page.events.filter(({ outcome }) => (outcome.status ?? outcome.state) === state);
+  const rows = page.events.filter(({ outcome }) => outcome.status === state);
   const id = ["Id", (event) => eventLink(topic, event), "short"];
   const attempt = ["Attempt", ({ outcome }) => outcome.attempt, "number"];
   const retry = (label, subject, chosen) => retryButton(label, topic, name, subject, chosen);
