@@ -1,14 +1,12 @@
 """`max_wait` and `if_pending`: batches, repeats and errors. `tests/spec` has their other rules."""
 
-from dataclasses import replace
-
 import pytest
 import trio
 
-from chronosdb.client import Conflict, Event, InvalidArgument
+from chronosdb.client import Event, InvalidArgument
 from chronosdb.wire.limits import MAX_PAYLOAD_BYTES
 from tests.support.http_api import Api
-from tests.support.in_process import START_MS, broker, topic_broker
+from tests.support.in_process import START_MS, topic_broker
 
 LATER = START_MS + 60_000
 
@@ -73,24 +71,6 @@ async def test_contradictory_options_are_refused(clock, options, text):
             async with db.transaction() as tx:
                 tx.publish("t", b"", **options)
         assert text in str(await Api(node).post("/topics/t/events", 400, payload="", **options))
-
-
-async def test_a_node_below_level_4_refuses_the_options_and_limits_per_key(clock):
-    async with broker(clock, start=False) as node:
-        node.environment = lambda: replace(type(node).environment(node), supported_level=3)
-        await node.start()
-        async with node.library() as db:
-            await db.create_topic("t")
-            await db.create_group("t", "g", mode="fair")
-            with pytest.raises(Conflict, match="a limit per key needs feature level 4"):
-                await db.update_group("t", "g", key_rate=1)
-            for options in ({"if_pending": "keep"}, {"replace": True, "max_wait": 1}):
-                await Api(node).post("/topics/t/events", 409, payload="", id="a", **options)
-                with pytest.raises(Conflict, match="needs feature level 4"):
-                    await db.publish_many("t", events("a"), **options)
-                with pytest.raises(Conflict, match="needs feature level 4"):
-                    async with db.transaction() as tx:
-                        tx.publish_many("t", events("a"), **options)
 
 
 async def test_a_keep_after_a_cancel_in_one_transaction_stores_its_event(db):

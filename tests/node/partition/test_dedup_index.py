@@ -19,7 +19,6 @@ def tiny(monkeypatch):
     monkeypatch.setattr(id_table, "BLOCK_ENTRIES", 4)
     monkeypatch.setattr(id_table, "PAGE_BLOCKS", 3)
     monkeypatch.setattr(id_catalog, "_DELETE_PAGES", 2)
-    monkeypatch.setattr(dedup, "_LEGACY_BATCH", 30)
     monkeypatch.setattr(dedup, "_HASH_BATCH", 7)
 
 
@@ -39,7 +38,7 @@ def filled(checkpoints: int, each: int) -> tuple[DedupIndex, MemoryKV]:
 
 
 class Model:
-    """An index that begins with the rows of version 0.1.0, and the dict that it must match."""
+    """An index, and the dict that it must match."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -48,9 +47,9 @@ class Model:
         self.pending = PendingSet()
         self.offsets: dict[bytes, int] = {}
         self.start = self.stop = 0
-        self.store.write(
-            (b"id:" + i, n.to_bytes(8, "little")) for i, n in self.publish(100).items()
-        )
+        first = DedupIndex(self.store, lambda: self.pending)
+        first.add(self.publish(100))
+        save(first, self.store)
         self.restart()
 
     def publish(self, count: int) -> dict[bytes, int]:

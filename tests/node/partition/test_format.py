@@ -35,7 +35,7 @@ def row(record: Record) -> str:
     return f"| {Kind(record.kind).name} | {' | '.join(map(str, fields))} |"
 
 
-def stored_views(level) -> KeyValue:
+def stored_views() -> KeyValue:
     """Checkpoint the example log plus a pending event and old ones, and return the store."""
     pending = EventBatch(encode_batch([Row(b"later", T_MS + 9000, b"", b"", b"?")]))
     result = records.FailureNote("billing", records.pack_runs([(1, 2)]), 1, "", False, None, None)
@@ -44,7 +44,7 @@ def stored_views(level) -> KeyValue:
         records.failure(result, T_MS + 1000, 1), records.publish(pending, T_MS + 1000, 1)
     )
     store = MemoryKV()
-    state = PartitionState(log, LOG_ID, store, T_MS, feature_level=lambda: level)
+    state = PartitionState(log, LOG_ID, store, T_MS)
     state.recover()
     state.groups.apply(records.Group("behind", 0), T_MS)
     window = state.prepare_checkpoint()
@@ -78,7 +78,7 @@ def test_the_views_hold_the_rows_that_are_listed():
     prefixes = [
         key.encode() for key in re.findall(r"^\| `([a-z:]+)[^`]*` \|", section, re.MULTILINE)
     ]
-    keys = [key for level in (6, 7) for key, _ in stored_views(level).scan()]
+    keys = [key for key, _ in stored_views().scan()]
     owners = [[p for p in prefixes if key.startswith(p)] for key in keys]
     assert sorted({prefix for found in owners for prefix in found}) == sorted(prefixes)
     assert [key for key, found in zip(keys, owners, strict=True) if len(found) != 1] == []

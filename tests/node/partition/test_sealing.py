@@ -4,8 +4,6 @@ import pytest
 import trio
 
 from chronosdb.client import RetentionWarning
-from chronosdb.node.broker.broker import Broker
-from chronosdb.node.partition.stored.records import Kind
 from tests.node.health.support import MIB, leave_free, problems
 from tests.node.partition.support import (
     DAY_MS,
@@ -97,13 +95,6 @@ async def test_a_size_limit_below_the_segment_size_applies(clock):
         await days(node, client, 10)
         log = open_log(node.disk)
         assert 10_000 < log.end_lsn - log.start_lsn <= 21_000
-
-
-async def test_nothing_is_sealed_early_before_the_upgrade_is_finalized(clock, monkeypatch):
-    monkeypatch.setattr(Broker, "feature_level", 1)
-    async with topic_broker(clock, topic=SHORT, **LARGE) as (node, client):
-        await days(node, client, 5, per_day=1)
-        assert Kind.SEAL not in {record.kind for record in open_log(node.disk).scan()}
 
 
 @pytest.mark.long

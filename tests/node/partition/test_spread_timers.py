@@ -3,16 +3,12 @@
 from random import Random
 
 import pytest
-import trio
 
 from chronosdb.client import Event, InvalidArgument
 from chronosdb.node.api import restoring
 from chronosdb.node.partition import pending
-from chronosdb.node.partition.views import slices
 from chronosdb.node.partition.writing.committer import Committer
-from chronosdb.raft import LATEST_LEVEL, FeatureLevel
-from tests.support.feature_levels import install
-from tests.support.in_process import START_MS, broker
+from tests.support.in_process import START_MS
 
 DAY_MS = 86_400_000
 FIRST_MS = START_MS // DAY_MS * DAY_MS + 2 * DAY_MS
@@ -83,28 +79,3 @@ async def test_a_cancel_and_its_undo_report_their_progress(db, monkeypatch):
     await db.restore_cancelled("t", since=START_MS, progress=seen.append)
     assert seen == [30, 30, 30]
     assert await listed(db) == times
-
-
-@pytest.mark.long
-async def test_slices_are_converted_once_the_upgrade_is_final(autojump_clock, monkeypatch):
-    monkeypatch.setattr(slices, "_STEP_ROWS", 16)
-    async with broker(autojump_clock, start=False, finalize_upgrade_after_ms=0) as node:
-        install(node, FeatureLevel.V6)
-        await node.start()
-        async with node.library() as db:
-            await db.create_topic("t")
-            times = await publish(db, 200)
-            install(node, LATEST_LEVEL)
-            await node.restart()
-            await db.cancel_where("t", start=times[100])
-            await trio.sleep(60)
-            assert rows(node, b"row") == 100  # The others were pruned.
-            assert not rows(node, b"run")
-            await db.cluster.finalize_upgrade()
-            await db.publish("t", b"")
-            with trio.fail_after(120):
-                while rows(node, b"row"):
-                    assert await listed(db) == times[:100]
-                    await trio.sleep(1)
-            await node.restart()
-            assert await listed(db) == times[:100]

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event
-from chronosdb.node.partition.views import slices, timer_runs
+from chronosdb.node.partition.views import timer_runs
 from tests.support.in_process import START_MS
 from tests.support.timers import count_indexed
 
@@ -36,7 +36,6 @@ def stored(node):
 @pytest.mark.parametrize("step", [5, 1000])
 @pytest.mark.parametrize("change", [replace, reschedule])
 async def test_only_the_live_timers_stay_stored(node, db, monkeypatch, change, step):
-    monkeypatch.setattr(slices, "_STEP_ROWS", step)
     monkeypatch.setattr(timer_runs, "PAGE_TIMERS", step)
     monkeypatch.setattr(timer_runs, "_STEP_PAGES", 1)
     await db.publish("t", b"", at=due_ms(0, 0))  # It shares a row with timers that change.

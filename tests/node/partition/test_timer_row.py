@@ -19,7 +19,6 @@ def test_timers_round_trip_in_order(rows):
     row = timer_row.packed(due)
     again = timer_row.unpacked(row)
     assert list(zip(again.due_ms.tolist(), again.offsets.tolist(), strict=True)) == rows
-    assert timer_row.count(row) == len(rows)
 
 
 @pytest.mark.long

@@ -94,7 +94,7 @@ def test_the_wheel_holds_no_more_than_its_share_after_the_clock_was_ahead():
 def test_a_restart_loads_only_the_next_timers():
     store, _ = partly_loaded()
     timers = Timers(store, NOW_MS, TimerMemory(64 * 16))
-    timers.load(0)
+    timers.load(100)
     timers.fill()
     assert 0 < len(timers.wheel) <= 64
     assert fired(timers) == list(range(1000))
@@ -107,7 +107,7 @@ def test_overdue_cancelled_timers_are_skipped_during_recovery(monkeypatch):
     timers.end_checkpoint()
     later_ms = NOW_MS + 995 * 1000
     timers = Timers(store, later_ms, TimerMemory(64 * 16))
-    timers.load(0)
+    timers.load(200)
     timers.fill()
     reads = Mock(wraps=store.get_many)
     monkeypatch.setattr(store, "get_many", reads)
@@ -142,10 +142,10 @@ def load(timers: Timers) -> int:
     return reads
 
 
-def tie(level: int = 7) -> Timers:
+def tie() -> Timers:
     """Save 1,000 timers of one instant, with a wheel that holds at most 64."""
     store = MemoryKV()
-    timers = Timers(store, NOW_MS, TimerMemory(64 * 16), lambda: level)
+    timers = Timers(store, NOW_MS, TimerMemory(64 * 16))
     timers.publish(np.full(1000, NOW_MS + 10**6), 0)
     timers.place()
     store.write(timers.begin_checkpoint(Cut(100)).puts)
@@ -162,9 +162,8 @@ def test_a_tie_loads_in_parts_and_fires_in_order():
     assert fired(timers) == list(range(1005))
 
 
-@pytest.mark.parametrize("level", [6, 7])
-def test_a_publish_does_not_reload_a_tie(level):
-    timers = tie(level)
+def test_a_publish_does_not_reload_a_tie():
+    timers = tie()
     for offset in range(1000, 1010):
         timers.publish(np.array([NOW_MS + offset]), offset)
         timers.place()

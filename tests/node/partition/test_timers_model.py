@@ -11,12 +11,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.view import Cut
-from chronosdb.node.partition.views import slices, timer_index, timer_runs
+from chronosdb.node.partition.views import timer_index, timer_runs
 from chronosdb.node.partition.views.due_counts import DAY_MS, MINUTE_MS
 from chronosdb.node.partition.views.timer_index import Portion
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
-from chronosdb.raft import FeatureLevel
 from chronosdb.wal import MemoryKV
 from tests.node.partition.support import columns, rows_of
 from tests.support.timers import timers_between
@@ -26,7 +25,7 @@ SLICE_MS = 1 << 14
 
 Rows = list[tuple[bytes, bytes]]
 
-#: Most are due together, or at the edges of slices.
+#: Most are due together, or about 16 seconds apart.
 waits = st.one_of(
     st.integers(0, 4),
     st.sampled_from([SLICE_MS - 1, SLICE_MS, 3 * SLICE_MS, 1 << 30]),
@@ -44,7 +43,6 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.stack = ExitStack()
         small = {"PAGE_TIMERS": 2, "_TIER_BITS": 1, "_STEP_PAGES": 2, "_STEPS": 1}
         self.stack.enter_context(patch.multiple(timer_runs, **small))
-        self.stack.enter_context(patch.object(slices, "_STEP_ROWS", 2))
         self.stack.enter_context(patch.object(timer_index, "_OUTDATED_MIN", 2))
         self.listing = self.stack.enter_context(ExitStack())
         #: An open snapshot, and the timers that were pending when it was taken.
@@ -53,13 +51,12 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     def teardown(self):
         self.stack.close()
 
-    @initialize(nbytes=st.sampled_from([64, 160, 1 << 20]), level=st.sampled_from([6, 7]))
-    def start(self, nbytes: int, level: int) -> None:
-        self.level = level
+    @initialize(nbytes=st.sampled_from([64, 160, 1 << 20]))
+    def start(self, nbytes: int) -> None:
         self.memory = TimerMemory(nbytes)
         self.now_ms = START_MS
         self.store = MemoryKV()
-        self.timers = Timers(self.store, self.now_ms, self.memory, lambda: self.level)
+        self.timers = Timers(self.store, self.now_ms, self.memory)
         self.count = 0
         #: When each pending event is due.
         self.pending: dict[int, int] = {}
@@ -150,7 +147,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     @rule()
     def begin_checkpoint(self) -> None:
         self.unsaved_log, self.log = self.log, []
-        self.saving, spent, self.stale = self.timers.begin_checkpoint(Cut(self.lsn))
+        self.saving, spent, _ = self.timers.begin_checkpoint(Cut(self.lsn))
         self.rows = list(self.saving)
         self.spent = list(spent)
         self.saving_lsn = self.lsn
@@ -166,8 +163,6 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.counters_match()
         self.pending_events_match()
         self.timers.end_checkpoint()
-        for stale in self.stale:
-            self.store.delete_range(*stale)
         self.unsaved_log = []
         self.saving = None
 
@@ -194,10 +189,6 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
             self.end_checkpoint()
 
     @precondition(lambda self: self.saved_lsn)
-    @rule()
-    def finalize_the_upgrade(self) -> None:
-        self.level = FeatureLevel.V7
-
     @rule()
     def count_the_next_timers(self) -> None:
         edges = [self.timers.wheel.time_ms + wait for wait in (1, 3, 20, SLICE_MS, DAY_MS)]
@@ -227,18 +218,19 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
             self.end_loading()
         self.fire_all_that_is_due(0)
 
-    @rule(written=st.booleans(), stale_counters=st.booleans())
-    def crash(self, written: bool, stale_counters: bool) -> None:
+    @rule(written=st.booleans())
+    def crash(self, written: bool) -> None:
         """Recover from the last checkpoint, or from the running one if `written`."""
         again = [*self.unsaved_log, *self.log]
         if self.saving is not None and written:
             self.write_checkpoint()
             again = self.log
         self.saving = self.loading = self.snapshot = None
-        self.timers = Timers(self.store, self.now_ms, self.memory, lambda: self.level)
-        self.timers.load(self.saved_lsn)
-        if not self.timers.counts.load(self.saved_lsn + stale_counters):
-            self.timers.recount()
+        self.timers = Timers(self.store, self.now_ms, self.memory)
+        if next(self.store.scan(), None):
+            self.timers.load(self.saved_lsn)
+        else:
+            self.timers.clear()
         for kind, due in again:
             apply(self.timers, kind, due)
         self.timers.place()
@@ -291,7 +283,7 @@ def apply(timers: Timers, kind: str, due: Due) -> None:
 def test_a_timer_that_is_published_during_a_load_fires():
     model = TimersAgainstADictionary()
     with model.stack:
-        model.start(160, 7)
+        model.start(160)
         model.publish(list(range(0, 400, 10)))
         while model.loading is None:
             model.fire_all_that_is_due(10)
@@ -304,7 +296,7 @@ def test_a_timer_that_is_published_during_a_load_fires():
 def test_a_slow_read_keeps_the_pages_that_checkpoints_merge():
     model = TimersAgainstADictionary()
     with model.stack:
-        model.start(160, 7)
+        model.start(160)
         model.publish_through_checkpoints([[DAY_MS, 9 * DAY_MS]])
         model.begin_or_end_a_slow_read()
         model.publish_through_checkpoints([[n * DAY_MS, n * DAY_MS + 1] for n in range(2, 9)])

@@ -37,7 +37,6 @@ _STATUSES: Final[dict[str, JobStatus]] = {
     "withdrawn": "cancelled",
     "stopped": "cancelled",
     "skipped": "skipped",
-    "finished": "unknown",
 }
 #: Beyond this much text in one response, older failures lose their tracebacks.
 _TRACEBACK_BYTES: Final = 2 * 1024 * 1024
@@ -64,12 +63,10 @@ def settled_state(
         return "withdrawn"
     if not leader.groups[group].cursor.is_settled(position):
         return None
-    return (
-        "skipped" if position < outcomes.start_of(group) else _settled_as(leader, position, marks)
-    )
+    return "skipped" if position < outcomes.start_of(group) else _settled_as(marks)
 
 
-def _settled_as(leader: Partition, position: int, marks: Iterable[Mark]) -> str:
+def _settled_as(marks: Iterable[Mark]) -> str:
     is_stopped = False
     for mark in marks:
         is_stopped |= mark.tag == records.STOP_REQUEST
@@ -77,7 +74,7 @@ def _settled_as(leader: Partition, position: int, marks: Iterable[Mark]) -> str:
             return (
                 "stopped" if is_stopped and mark.tag == SettleReason.STOPPED else _STATES[mark.tag]
             )
-    return "acked" if position >= leader.outcomes.known_from else "finished"
+    return "acked"
 
 
 def status_of(
@@ -86,9 +83,7 @@ def status_of(
     """Return a job's status, given its `state` and its own marks. No other code decides that (I45)."""
     outcomes = leader.outcomes
     if state == "skipped" and position < outcomes.start_of(group):
-        state = (
-            state if outcomes.is_skipped(group, position) else _settled_as(leader, position, marks)
-        )
+        state = state if outcomes.is_skipped(group, position) else _settled_as(marks)
     if state != "acked":
         return _STATUSES[state]
     if (noted := deciding_mark(marks)) is not None and noted.outcome is not None:

@@ -32,7 +32,7 @@ def write(store: KeyValue, puts: Iterable[tuple[bytes, bytes]], deletes: Iterabl
 
 
 def verify(store: KeyValue) -> None:
-    """Raise CorruptStateError if the store lost a checkpoint. Older formats are not checked."""
+    """Raise CorruptStateError if the store lost a checkpoint."""
     total = _total(store)
     expected = [_link(0), _link(total)] if total else []
     if [key for key, _ in store.scan(_LINKS, _TOTAL)] != expected:

@@ -22,22 +22,18 @@ from chronosdb.node.partition.views.endings import Endings
 from chronosdb.node.partition.views.id_catalog import Catalog, Retained
 from chronosdb.node.partition.views.id_table import (
     NO_FILTER,
-    Entries,
     Table,
     Words,
     entries_of,
     search,
 )
 from chronosdb.node.runtime.disk.loop_reads import once
-from chronosdb.sched import PendingSet
+from chronosdb.sched import CorruptStateError, PendingSet
 from chronosdb.wal import KeyValue
 
 #: The key of the catalog, and the prefix of the tables' keys.
 _TABLES: Final = b"ids:"
 _ENDINGS: Final = b"ended:"
-#: Version 0.1.0 wrote a row per id. Each checkpoint moves some of them into its table.
-_LEGACY: Final = b"id:"
-_LEGACY_BATCH: Final = 65_536
 #: Ids hashed per call, which holds the GIL for about half a millisecond.
 _HASH_BATCH: Final = 4096
 #: Ids searched at a time. Each that is found may hold a block of 4.5 KiB in memory meanwhile.
@@ -74,7 +70,6 @@ class DedupIndex(View):
         self.endings = Endings(store.namespaced(_ENDINGS))
         self._is_stored = is_stored
         self._tables = store.namespaced(_TABLES)
-        self._legacy = store.namespaced(_LEGACY)
         self._pending = pending
         self._moved = moved
         self._reserve = reserve
@@ -98,10 +93,9 @@ class DedupIndex(View):
     def load(self, _lsn: int, /) -> None:
         """Load the last checkpoint, whose pending events must be loaded already."""
         self.endings.load()
-        if (raw := self._tables.get(b"")) is not None:
-            catalog = _decode_catalog(raw)
-        else:
-            catalog = Catalog(highest_id=self._legacy.last() or b"", legacy=(b"", b""))
+        catalog = _decode_catalog(self._tables.get(b"") or b"")
+        if catalog.legacy is not None:
+            raise CorruptStateError("an earlier version has not finished converting its ids")
         self._next = _Saved(catalog, self._retained(catalog.retained_from), {})
         self.load_filters()
         self._saved = self._next
@@ -182,8 +176,6 @@ class DedupIndex(View):
         catalog = self._saved.catalog
         yield from map(_TABLES.__add__, catalog.garbage())
         yield from map(_ENDINGS.__add__, self._passed_spans)
-        if catalog.legacy is not None:
-            yield from (_LEGACY + key for key, _ in self._legacy.scan(*catalog.legacy))
 
     def load_filters(self) -> None:
         """Read the filters that the written checkpoint needs. Does blocking I/O, in any thread."""
@@ -212,7 +204,7 @@ class DedupIndex(View):
         This runs in the checkpoint's thread.
         """
         catalog, retained, _ = self._next
-        parts = [self._take_legacy(catalog)]
+        parts = [entries_of((), ())]
         ids = iter(self._writing)
         offsets = iter(self._writing.values())
         while some := list(islice(ids, _HASH_BATCH)):
@@ -220,15 +212,6 @@ class DedupIndex(View):
         for key, value in catalog.advance(self._tables, np.concatenate(parts), retained, hidden):
             yield _TABLES + key, value
         yield _TABLES, msgspec.msgpack.encode(catalog)
-
-    def _take_legacy(self, catalog: Catalog) -> Entries:
-        """Return the next batch of ids in version 0.1.0's format, to move them into a table."""
-        rows: dict[bytes, bytes] = {}
-        if catalog.legacy is not None:
-            _, start = catalog.legacy
-            rows = dict(islice(self._legacy.scan(start), _LEGACY_BATCH))
-            catalog.legacy = (start, max(rows) + b"\0") if rows else None
-        return entries_of(rows, (int.from_bytes(raw, "little") for raw in rows.values()))
 
     def _newest(self, ids: Sequence[bytes]) -> dict[bytes, int]:
         """Return the latest offset of each id that the index holds, in memory or in its tables."""
@@ -242,7 +225,7 @@ class DedupIndex(View):
 
     def _find_saved(self, ids: Sequence[bytes]) -> dict[bytes, int]:
         """Look up ids in the saved tables, and leave out those that have expired."""
-        catalog, retained, filters = self._saved
+        _, retained, filters = self._saved
         if len(ids) <= _SEARCH_BATCH:
             found = search(self._tables, filters.items(), ids)
         else:
@@ -251,10 +234,6 @@ class DedupIndex(View):
                 some = tuple(ids[at : at + _SEARCH_BATCH])
                 find = partial(search, self._tables, filters.items(), some)
                 found |= once((self, tuple(filters), some), find)
-        if catalog.legacy is not None:
-            for message_id, raw in zip(ids, self._legacy.get_many(ids), strict=True):
-                if raw is not None:
-                    found.setdefault(message_id, int.from_bytes(raw, "little"))
         return found and {i: offset for i, offset in found.items() if retained.has(offset)}
 
     def _inside(self, offset: int | None) -> int | None:

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, joined
 from chronosdb.node.partition.views import timer_row
-from chronosdb.sched import PendingSet
+from chronosdb.sched import CorruptStateError, PendingSet
 from chronosdb.wal import KeyValue
 
 MINUTE_MS: Final = 60_000
@@ -34,8 +34,6 @@ _STAMP: Final = b"due:lsn"
 _SPAN: Final = 2048
 #: The pages that a checkpoint changes at a time. A year of due times has 257.
 _STEP_PAGES: Final = 64
-#: The events that a recount holds in memory. Saving them takes about 100 bytes each.
-_RECOUNT_EVENTS: Final = 1 << 21
 #: A snapshot copies a smaller journal. It seals a larger one, which later snapshots then share.
 _SEAL_BYTES: Final = 128 * 1024
 
@@ -173,26 +171,11 @@ class DueCounts:
         stamp, saving = self._saving
         return CountReader(self._store, {self._stamp: saving + recent, stamp: recent})
 
-    def load(self, lsn: int) -> bool:
-        """Use the counters of the checkpoint at `lsn`. Return False, with none, if it has none."""
-        stamp = self._store.get(_STAMP)
-        if stamp == lsn.to_bytes(8):
-            self._stamp = stamp
-        elif stamp is not None:  # An older release ran since, or a recount was interrupted.
-            for prefix in (*_PAGES.values(), _BLOCKS):
-                self._store.delete_range(prefix, prefix + b"\xff")
-            self._store.write((), [_STAMP])
-        return self._stamp is not None
-
-    def spill(self) -> None:
-        """Move a large journal to the store during a recount. Does blocking I/O.
-
-        The counters then match no checkpoint, so a crash before the next one discards them.
-        """
-        if len(self._journal.new) >= 8 * _RECOUNT_EVENTS:
-            rows = _changed_rows(self._store, self._take_journals(), PendingSet())
-            self._stamp = b"partial"
-            self._store.write([*rows, (_STAMP, self._stamp)])
+    def load(self, lsn: int) -> None:
+        """Use the counters of the checkpoint at `lsn`. Raises CorruptStateError if it has none."""
+        self._stamp = self._store.get(_STAMP)
+        if self._stamp != lsn.to_bytes(8):
+            raise CorruptStateError("the checkpoint lacks the counts of its due times")
 
     def begin_checkpoint(
         self, lsn: int, pending: PendingSet

@@ -53,7 +53,7 @@ class Endings:
         self._next_lsn = 0
 
     def load(self) -> None:
-        """Load the last checkpoint. Those of version 0.2.0 and earlier hold no endings."""
+        """Load the last checkpoint."""
         if (raw := self._store.get(_UNION_KEY)) is not None:
             self._saved = PendingSet.from_bytes(raw)
 

@@ -75,8 +75,7 @@ class Catalog(msgspec.Struct, array_like=True):
     retained_from: int = 0
     #: No saved id is above this one.
     highest_id: bytes = b""
-    #: While ids have their own rows, as version 0.1.0 wrote them: the range of ids that this
-    #: checkpoint copied into a table. Lower rows are deleted, and higher ones are not copied yet.
+    #: Set only in an old checkpoint, whose ids are not all in tables. It is rebuilt.
     legacy: tuple[bytes, bytes] | None = None
     #: How many events were hidden when the last merge began that leaves their ids out.
     hidden_count: int = 0
@@ -105,7 +104,7 @@ class Catalog(msgspec.Struct, array_like=True):
         self.obsolete = [(table, page) for table, page in left if page < table.pages]
         if self.hidden_count == len(hidden):
             self._plan(retained)
-        elif not (self.merges or self.legacy or (offsets_of(new) <= (hidden.max() or 0)).any()):
+        elif not (self.merges or (offsets_of(new) <= (hidden.max() or 0)).any()):
             self._begin_without(hidden, retained)
         # Merge faster than ids arrive, so that a merge ends before the next of its size begins.
         pages = 2 + len(new) // (id_table.PAGE_BLOCKS * id_table.BLOCK_ENTRIES)

@@ -156,8 +156,6 @@ class Outcomes(View):
         """Drop everything that is held in memory."""
         #: The positions that no group receives, whenever it is created or reset.
         self.withdrawn = RunSet()
-        #: Lower positions may have been settled by a version that kept no rows.
-        self.known_from = 0
         #: The LSN and first position of each group's GROUP record, unless retention deleted it.
         self._created_at: dict[str, tuple[int, int]] = {}
         #: Only for the groups that have been reset.
@@ -180,12 +178,6 @@ class Outcomes(View):
                 self._resets[name] = Resets(starts, RunSet(records.unpack_runs(skipped)))
             for name, runner, runs in head.early:
                 self.early.add(name, runner, records.unpack_runs(runs))
-
-    def begin_at(self, position: int, lsn: int, groups: Iterable[str]) -> None:
-        """Continue from a checkpoint of an earlier version, at `position` and `lsn`."""
-        self.known_from = position
-        self._is_head_changed = True
-        self._created_at = dict.fromkeys(groups, (lsn, 0))
 
     def begin_group(self, body: records.Group, lsn: int, former: GroupState | None) -> None:
         """Apply a GROUP record. `former` is the group that it resets or deletes."""

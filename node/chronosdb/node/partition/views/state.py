@@ -47,7 +47,6 @@ from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.runtime.disk.disk_watch import DiskWatch
 from chronosdb.node.runtime.disk.loop_reads import CURRENT
-from chronosdb.raft import LATEST_LEVEL
 from chronosdb.sched import CorruptStateError
 from chronosdb.wal import KeyValue, Log, Record
 
@@ -70,11 +69,6 @@ _SAVE_EVERY: Final = 16 * 1024 * 1024
 _STEP_BYTES: Final = 256 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
 _VIEWS_VERSION: Final = 13
-#: The version below feature level 7, whose timers are stored by time slice.
-_SLICES_VERSION: Final = 12
-#: Views of these versions are converted instead of rebuilt. Version 10 also has a row per message
-#: id, which the dedup index converts.
-_CONVERTIBLE_VERSIONS: Final = (10, _SLICES_VERSION)
 #: Obsolete keys are deleted in batches, because a batch holds about 100 bytes per key in memory.
 _DELETES_PER_BATCH: Final = 10_000
 #: An unfinished event is indexed this long before it leaves the dedup window.
@@ -82,7 +76,10 @@ _INDEX_AHEAD_MS: Final = 3_600_000
 
 
 class _Meta(msgspec.Struct, frozen=True, array_like=True):
-    """The header of a checkpoint: which log it belongs to, and how much of that log it reflects."""
+    """The header of a checkpoint: which log it belongs to, and how much of that log it reflects.
+
+    The headers of every version are read, because they are evidence of loss; see node/RECOVERY.md.
+    """
 
     version: int
     log_id: bytes
@@ -94,10 +91,10 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     #: How far the log's own files were synced. This can be below `applied_lsn`, because of the
     #: journal.
     durable_lsn: int = 0
-    #: See `Outcomes.known_from`. None in a checkpoint of 0.2.0 or earlier.
+    #: The first position whose outcomes are recorded. Unless it is 0, the checkpoint is rebuilt.
     outcomes_from: int | None = None
     deleted_below: int = 0
-    #: How far the log was durable, with the journal's help. None in a checkpoint before 0.4.0.
+    #: How far the log was durable, with the journal's help. Old checkpoints lack it.
     synced_lsn: int | None = None
     #: When the partition next has something to do, or None if never. It only orders a start.
     next_work_ms: int | None = 0
@@ -162,7 +159,6 @@ class PartitionState:
         memory: TimerMemory | None = None,
         *,
         watch: DiskWatch | None = None,
-        feature_level: Callable[[], int] = lambda: LATEST_LEVEL,
     ) -> None:
         #: `Clock.retention_ms` at the last `observe_time`. Deleting ids assumes no later time.
         self.retention_ms = 2**63
@@ -178,7 +174,7 @@ class PartitionState:
         self._views: list[tuple[bytes, View]] = []
         add = self._add_view
         reserve = partial(memory.dedup.reserve, log_id)
-        timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory, feature_level))
+        timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
         self.timers = timers
         is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
         self.hidden = hidden = add(b"moved", HiddenEvents)
@@ -447,10 +443,6 @@ class PartitionState:
         self.is_rebuilt = not loaded
         if not loaded:
             self._reset()
-        elif not self.timers.counts.load(self.applied_lsn):
-            self.timers.recount(self._log.has_space)
-            if self._log.has_space():
-                self.save()
         end_lsn = self._log.end_lsn if committed_lsn is None else committed_lsn
         count = 0
         unsaved_lsn = self.applied_lsn
@@ -600,7 +592,7 @@ class PartitionState:
         cut = Cut(self.applied_lsn, first, reached.offset, window.lsn, self.old.is_behind)
         changes = [(prefix, view.begin_checkpoint(cut)) for prefix, view in self._views]
         meta = _Meta(
-            _VIEWS_VERSION if self.timers.index.has_runs else _SLICES_VERSION,
+            _VIEWS_VERSION,
             self._log_id,
             self.applied_lsn,
             self.applied_ms,
@@ -608,7 +600,7 @@ class PartitionState:
             self.rewritten_lsn,
             list(self.epochs.epoch_starts),
             min(self.applied_lsn, self._log.flushed_lsn),
-            self.outcomes.known_from,
+            0,
             self.deleted_below,
             min(self.applied_lsn, self._log.synced_lsn),
             self._next_work_ms(),
@@ -648,7 +640,7 @@ class PartitionState:
         meta = saved_meta(self._store)
         if meta is None or meta.log_id != self._log_id:
             return False
-        if meta.version not in {_VIEWS_VERSION, *_CONVERTIBLE_VERSIONS}:
+        if meta.version != _VIEWS_VERSION or meta.outcomes_from != 0:
             return False
         if not self._log.start_lsn <= meta.applied_lsn <= self._log.end_lsn:
             # `OpenPartition` reports a log that ends too early; see node/RECOVERY.md.
@@ -665,10 +657,6 @@ class PartitionState:
         self._dedup_expiry.begin_at(Place(0, 0) if forgotten is None else _decode_place(forgotten))
         for _, view in self._views:
             view.load(meta.applied_lsn)
-        if meta.outcomes_from is None:
-            self.outcomes.begin_at(self._log.next_position, meta.applied_lsn, self.groups)
-        else:
-            self.outcomes.known_from = meta.outcomes_from
         return True
 
     def _reset(self) -> None:

@@ -1,15 +1,14 @@
 """All timers of a partition in due order: the stored ones, and those since the last checkpoint.
 
-The store holds sorted runs (`timer_runs.py`), or rows by time slice below feature level 7
-(`slices.py`). While checkpoints convert those rows, it holds both.
+The store holds them in sorted runs (`timer_runs.py`).
 
 The timer of a cancelled or rescheduled event is *outdated*, and readers skip it. A distant timer that
 is replaced every day would leave hundreds of those. They are therefore *pruned* when they exceed a
-share of the pending ones, at a constant cost per cancel. Pruning and converting advance in steps,
-each within a checkpoint's atomic write.
+share of the pending ones, at a constant cost per cancel. Pruning advances in steps, each within a
+checkpoint's atomic write.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -20,9 +19,9 @@ from numpy.typing import NDArray
 
 from chronosdb.node.partition.stored.due import Due, Mark, joined
 from chronosdb.node.partition.stored.view import Changes
-from chronosdb.node.partition.views import slices, timer_runs
+from chronosdb.node.partition.views import timer_runs
 from chronosdb.node.partition.views.timer_runs import Catalog
-from chronosdb.sched import PendingSet
+from chronosdb.sched import CorruptStateError, PendingSet
 from chronosdb.wal import KeyValue
 
 _CATALOG_KEY: Final = b"runs"
@@ -31,11 +30,9 @@ _OUTDATED_SHARE: Final = 0.5
 _OUTDATED_MIN: Final = 64
 #: More obsolete pages than this are worth a checkpoint of their own.
 _OBSOLETE_MAX: Final = 256
-#: A slice must be read whole, so a large one is returned in at most this many parts.
-_SLICE_PARTS: Final = 8
 
 _decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
-_decode_outdated: Final = msgspec.msgpack.Decoder(tuple[int, bytes | None]).decode
+_decode_outdated: Final = msgspec.msgpack.Decoder(tuple[int, None]).decode
 
 
 class Live(NamedTuple):
@@ -74,21 +71,13 @@ class TimerRange:
     stop_ms: int
     #: Those that are in memory, as ordered parts.
     recent: Sequence[Due]
-    catalog: Catalog | None
+    catalog: Catalog
 
     def first(self, wanted: float) -> Portion:
         """Read about the first `wanted` timers. Does blocking I/O, and may raise ViewsCorrupt."""
-        stop = self.stop_ms, 0
-        parts = list(self.recent)
-        if (key := _first_slice_key(self.catalog)) < slices.END_KEY:
-            due, stop_ms = slices.read(self.store, key, self.start[0], self.stop_ms, wanted)
-            wanted = max(wanted, due.size // _SLICE_PARTS)
-            stop = stop_ms, 0
-            parts.append(due.ordered().between(self.start, stop))
-        if self.catalog is not None:
-            runs = self.catalog.readable()
-            stored, stop = timer_runs.read(self.store, runs, self.start, stop, wanted)
-            parts += stored
+        runs = self.catalog.readable()
+        stored, stop = timer_runs.read(self.store, runs, self.start, (self.stop_ms, 0), wanted)
+        parts = [*self.recent, *stored]
         for part in parts:
             if part.size > wanted and (mark := part.mark(int(wanted))) > self.start:
                 stop = min(stop, mark)
@@ -101,41 +90,33 @@ class TimerRange:
 class TimerIndex:
     """The timers of one partition, including outdated ones."""
 
-    def __init__(self, store: KeyValue, feature_level: Callable[[], int]) -> None:
+    def __init__(self, store: KeyValue) -> None:
         self._store = store
-        self._feature_level = feature_level
         #: Added since the last checkpoint began; bounded by about `checkpoint_bytes` of log.
         self._unsaved = _Unsaved()
         #: The timers that the running checkpoint writes.
         self._saving = _Unsaved()
-        #: Readers use `_saved`, while the checkpoint's thread builds `_next`. None below level 7.
-        self._saved: Catalog | None = None
-        self._next: Catalog | None = None
+        #: Readers use `_saved`, while the checkpoint's thread builds `_next`.
+        self._saved = self._next = Catalog()
         #: The catalogs that open snapshots use, by the snapshot's id.
-        self._in_use: dict[int, Catalog | None] = {}
-        self._slices = slices.Writer(store)
+        self._in_use: dict[int, Catalog] = {}
         #: The cancels and reschedules since the last pruning began.
         self.outdated = 0
 
     def load(self) -> None:
-        """Load the last checkpoint. One of version 0.8.0 or earlier has no count, and is pruned."""
+        """Load the last checkpoint. Raises CorruptStateError if it must be rebuilt."""
         outdated, catalog = self._store.get_many([_OUTDATED_KEY, _CATALOG_KEY])
-        self.outdated, pruning_key = _decode_outdated(outdated) if outdated else (0, b"")
-        self._saved = self._next = None if catalog is None else _decode_catalog(catalog)
-        self._slices = slices.Writer(self._store, pruning_key, has_rows=catalog is None)
-
-    @property
-    def has_runs(self) -> bool:
-        """Whether the last checkpoint that began has the format of feature level 7."""
-        return self._next is not None
+        if outdated is None or catalog is None:
+            raise CorruptStateError("the checkpoint lacks its timers")
+        self.outdated, _ = _decode_outdated(outdated)
+        self._saved = self._next = _decode_catalog(catalog)
+        if self._saved.converted is not None:
+            raise CorruptStateError("an earlier version has not finished converting its timers")
 
     @property
     def has_work(self) -> bool:
         """Whether another checkpoint is needed even if nothing is written."""
-        if (catalog := self._saved) is None:
-            return self._slices.is_pruning or (self._slices.has_rows and self._may_write_runs())
-        is_converting = catalog.converted is not None
-        return is_converting or catalog.is_pruning or len(catalog.obsolete) > _OBSOLETE_MAX
+        return self._saved.is_pruning or len(self._saved.obsolete) > _OBSOLETE_MAX
 
     def add(self, due: Due) -> None:
         self._unsaved.add(due)
@@ -156,20 +137,14 @@ class TimerIndex:
         recent = self._recent(portion.start, portion.stop)
         return joined([portion.due, *recent]).distinct() if recent else portion.due
 
-    def begin_checkpoint(self, lsn: int, unfired_ms: int, live: Live) -> Changes:
+    def begin_checkpoint(self, unfired_ms: int, live: Live) -> Changes:
         """Capture the new timers. All before `unfired_ms` have fired, and `live` must not change."""
         assert not self._saving
         self._saving, self._unsaved = self._unsaved, _Unsaved()
         new = self._saving.parts()
         has_many = self.outdated > max(_OUTDATED_MIN, _OUTDATED_SHARE * len(live.pending))
         deletes: list[bytes] = []
-        if self._saved is None and not self._may_write_runs():
-            if self._slices.begin_checkpoint(prune=has_many):
-                self.outdated = 0
-            puts = self._slice_rows(new, lsn, live, self.outdated, deletes)
-            return Changes(puts, deletes, [slices.keys_before(unfired_ms)])
-        first = Catalog(converted=self._slices.first_conversion())
-        self._next = first if self._saved is None else self._saved.copy()
+        self._next = self._saved.copy()
         if has_many and not self._next.is_pruning:
             self.outdated = 0
             self._next.prune()
@@ -182,22 +157,9 @@ class TimerIndex:
         self._saving = _Unsaved()
         self._saved = self._next
 
-    def _may_write_runs(self) -> bool:
-        return True
-
     def _recent(self, start: Mark, stop: Mark) -> list[Due]:
         runs = [*self._saving.ordered(), *self._unsaved.ordered()]
         return [part for run in runs if (part := run.between(start, stop)).size]
-
-    # The methods below run in the checkpoint's thread. They add the keys to delete to `deletes`.
-
-    def _slice_rows(
-        self, new: list[Due], lsn: int, live: Live, outdated: int, deletes: list[bytes]
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a checkpoint below feature level 7."""
-        yield from self._slices.prune_step(live.mask, deletes)
-        yield from slices.encoded(live.valid(joined(new)).distinct(), lsn)
-        yield _OUTDATED_KEY, msgspec.msgpack.encode((outdated, self._slices.pruning_key))
 
     def _run_rows(
         self,
@@ -207,25 +169,17 @@ class TimerIndex:
         outdated: int,
         deletes: list[bytes] | None,
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of a checkpoint. `deletes` is None while an earlier catalog is in use."""
+        """Yield the rows of a checkpoint. This runs in the checkpoint's thread.
+
+        The keys to delete are added to `deletes`, which is None while an earlier catalog is in use.
+        """
         catalog = self._next
-        assert catalog is not None
         if deletes is not None:
             deletes += catalog.take_garbage()
-            if catalog.converted is not None:
-                catalog.converted, old = self._slices.convert_step(catalog.converted, deletes)
-                new = [*new, old]
         due = live.valid(joined(new)).distinct()
         yield from catalog.advance(self._store, due, unfired_ms, live.valid)
         yield _CATALOG_KEY, msgspec.msgpack.encode(catalog)
         yield _OUTDATED_KEY, msgspec.msgpack.encode((outdated, None))
-
-
-def _first_slice_key(catalog: Catalog | None) -> bytes:
-    """Return the key from which on the rows of `slices.py` are in use."""
-    if catalog is None:
-        return slices.FIRST_KEY
-    return slices.END_KEY if catalog.converted is None else catalog.converted[1]
 
 
 class _Unsaved:

@@ -77,11 +77,6 @@ def unpacked_each(rows: Sequence[bytes]) -> tuple[Due, Int64s]:
     return Due(due_ms, offsets), counts
 
 
-def count(row: bytes) -> int:
-    """Return the number of timers in a stored batch, without decoding it."""
-    return int.from_bytes(row[:4], "little")
-
-
 def _at_every_byte(raw: bytes, dtype: np.dtype[Any]) -> NDArray[Any]:
     """Return an array whose element i is the value that begins at byte i, without copying."""
     return np.ndarray(len(raw) - dtype.itemsize + 1, dtype, raw, strides=(1,))

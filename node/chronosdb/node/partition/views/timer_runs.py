@@ -1,4 +1,4 @@
-"""Stored timers from feature level 7: sorted runs, cut into pages of equal size.
+"""Stored timers: sorted runs, cut into pages of equal size.
 
 Each checkpoint adds its new timers as one *run*, in (due time, offset) order. The number of rows thus
 follows the number of timers, however their due times are spread. Eight runs of similar size are
@@ -66,8 +66,7 @@ class Catalog(msgspec.Struct, array_like=True):
     #: Pages that no run has any more. They stay stored while readers use an earlier catalog.
     obsolete: list[int] = []
     last_number: int = 0
-    #: While rows of `slices.py` remain: the key range of those that are in runs by now. Lower rows
-    #: are deleted, and higher ones are still in use.
+    #: Set only in an old checkpoint, whose timers are not all in runs. It is rebuilt.
     converted: tuple[bytes, bytes] | None = None
 
     def copy(self) -> Catalog:
@@ -77,7 +76,7 @@ class Catalog(msgspec.Struct, array_like=True):
             for one in self.merges
         ]
         runs = list(map(list, self.runs))
-        return Catalog(runs, merges, list(self.obsolete), self.last_number, self.converted)
+        return Catalog(runs, merges, list(self.obsolete), self.last_number)
 
     def readable(self) -> list[SortedRun]:
         """Return the runs that readers must search."""

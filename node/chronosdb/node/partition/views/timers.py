@@ -32,7 +32,6 @@ from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.due_counts import DueCounts
 from chronosdb.node.partition.views.timer_index import Live, Portion, TimerIndex, TimerRange
 from chronosdb.node.partition.views.timer_memory import TimerMemory
-from chronosdb.raft import LATEST_LEVEL
 from chronosdb.sched import CorruptStateError, PendingSet, Wheel
 from chronosdb.wal import KeyValue
 
@@ -59,17 +58,10 @@ class Timers(View):
     `pending` holds exactly the events published but neither fired nor cancelled (guarantee I13).
     """
 
-    def __init__(
-        self,
-        store: KeyValue,
-        now_ms: int,
-        memory: TimerMemory,
-        feature_level: Callable[[], int] = lambda: LATEST_LEVEL,
-    ) -> None:
+    def __init__(self, store: KeyValue, now_ms: int, memory: TimerMemory) -> None:
         self._store = store
         self._started_ms = now_ms
         self._memory = memory
-        self._feature_level = feature_level
         #: During an audit: the offsets whose timer has not been seen yet.
         self._unconfirmed = PendingSet()
         #: When `expire` last took all due timers, or when this node began to lead. A timer with an
@@ -98,11 +90,9 @@ class Timers(View):
         self.horizon_ms: int | None = None
         #: Of the timers that are due at `horizon_ms`, those below this offset are in the wheel.
         self._horizon_offset = 0
-        #: By how much the wheel may exceed its share: below level 7, a portion can be far larger.
-        self._excess = 0
         #: Whether the wheel may hold the timer of a cancelled or rescheduled event.
         self._has_outdated = False
-        self.index = TimerIndex(self._store, self._feature_level)
+        self.index = TimerIndex(self._store)
         #: New timers since the last `place`. Most of a backlog fires at once, and never enters the
         #: wheel.
         self._incoming: list[Due] = []
@@ -244,7 +234,7 @@ class Timers(View):
                 self.index.add(valid)
                 self._insert(valid)
         self._incoming.clear()
-        if len(self.wheel) > self._memory.share + self._excess:
+        if len(self.wheel) > self._memory.share:
             self._evict()
 
     def _evict(self) -> None:
@@ -253,7 +243,6 @@ class Timers(View):
         if len(self.wheel) > self._memory.share and edge_ms - 1 > self.wheel.time_ms:
             edge_ms -= 1  # The earliest millisecond has too many. The loader brings back a part.
             self.wheel.evict(edge_ms)
-        self._excess = 0
         # Never raise the horizon here: later timers may not be loaded yet.
         self._set_horizon(min(self._horizon, (edge_ms, 0)))
 
@@ -395,31 +384,18 @@ class Timers(View):
         if self._horizon != portion.start:
             return
         self._set_horizon(portion.stop)
-        self._excess = max(0, portion.due.size - self._memory.share // 4)
         self._insert(self.listed(portion))
 
-    def load(self, _lsn: int, /) -> None:
-        """Load the timer state of the last checkpoint, if any, without filling the wheel yet."""
-        raw = self._store.get(_PENDING_KEY)
-        if raw is None:
-            return
-        self.pending = PendingSet.from_bytes(raw)
+    def load(self, lsn: int, /) -> None:
+        """Load the timer state of the last checkpoint, without filling the wheel yet."""
+        self.pending = PendingSet.from_bytes(self._stored(_PENDING_KEY))
         self.cancelled = PendingSet.from_bytes(self._stored(_CANCELLED_KEY))
         self.rescheduled = _decode_rescheduled(self._stored(_RESCHEDULED_KEY))
-        kept = _decode_kept(self._store.get(_KEPT_KEY) or msgspec.msgpack.encode({}))
+        kept = _decode_kept(self._stored(_KEPT_KEY))
         self._kept = {lsn: PendingSet.from_bytes(offsets) for lsn, offsets in kept.items()}
         self.index.load()
+        self.counts.load(lsn)
         self._set_horizon(BEGINNING)
-
-    def recount(self, has_space: Callable[[], bool] = lambda: True) -> None:
-        """Fill `counts` from a checkpoint of a release that kept no counters. Does blocking I/O."""
-        start = BEGINNING
-        while start != NEVER:
-            with self.index.reading(start, NEVER_MS) as view:
-                due, _, start = view.first(_STEP)
-            self.counts.add(self._valid(due))
-            if has_space():
-                self.counts.spill()
 
     def fill(self) -> None:
         """Load the earliest timers into the empty wheel after recovery. Does blocking I/O."""
@@ -445,8 +421,8 @@ class Timers(View):
             for offset, due in self._saving_ended.items()
         ]
         live = Live(self.pending.copy(), self.rescheduled.copy())
-        rows, deletes, stale = self.index.begin_checkpoint(cut.lsn, self._unfired_ms(), live)
-        return Changes(chain(head, ended, rows, counts), chain(spent, deletes), stale)
+        timers = self.index.begin_checkpoint(self._unfired_ms(), live)
+        return Changes(chain(head, ended, timers.puts, counts), chain(spent, timers.deletes))
 
     def end_checkpoint(self) -> None:
         """Free the in-memory copies of the timers that the checkpoint has saved."""
@@ -513,7 +489,7 @@ class Timers(View):
         Such a wheel is ahead of the clock and cannot evict timers that it considers due. An
         oversized wheel is therefore replaced with an empty one, to be refilled later.
         """
-        if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share + self._excess:
+        if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
             self._unload(now_ms)
 
     def _unload(self, now_ms: int) -> None:
