@@ -50,5 +50,6 @@ class RawClient:
 
 def subscribe(number: int, topic: str, group: str, member: str = "") -> m.Subscribe:
     """Build the request with which a new Python consumer joins a shared group."""
-    options = {"cooperative": True, "resumes": True, "holds_nothing": True}
+    flags = "cooperative", "inquiries", "resumes", "holds_nothing", "permits", "times"
+    options = dict.fromkeys(flags, True) | {"slots": 0}
     return m.Subscribe(number, number, topic, group, "shared", "earliest", 1, member, **options)  # type: ignore[arg-type]

@@ -163,7 +163,7 @@ def test_the_limit_rises_with_the_feature_level(machine, monkeypatch):
     monkeypatch.setattr(limits, "SCHEDULES_MAX_V1", 1)
     monkeypatch.setattr(limits, "SCHEDULES_MAX", 2)
     machine.put("a")
-    assert "upgrade finalize" in machine.put("b").detail
+    assert machine.put("b").status is Status.LIMIT
     machine.do(PutClusterSettings({"feature_level": 2}))
     assert machine.put("b").ok
     assert machine.put("c").status is Status.LIMIT

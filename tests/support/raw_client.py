@@ -63,6 +63,12 @@ def event(
     )
 
 
+#: The fields of a cooperative `Subscribe`, besides its `member` and `slots`.
+COOPERATIVE = dict.fromkeys(
+    ("cooperative", "inquiries", "resumes", "permits", "windows", "times"), True
+)
+
+
 @final
 class RawClient:
     """A single protocol connection to a node."""

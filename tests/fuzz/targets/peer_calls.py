@@ -204,7 +204,7 @@ def _asked_seeds() -> Iterator[bytes]:
             yield b"\1" + f.encode(reply)
     for own in (f.ListGroupParts("orders"), f.LockGroup("orders", "billing", "t", 1000, True)):
         yield b"\0" + f.encode(f.RequestEnvelope(1000, own))
-    yield b"\1" + f.encode(f.GroupParts([0, 1], [f.GroupPart("billing", ["a"], 5)]))
+    yield b"\1" + f.encode(f.GroupParts([0, 1], [f.GroupPart("billing", ["a"], 5, 1, 0)]))
 
 
 TARGETS = (

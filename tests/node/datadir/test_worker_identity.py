@@ -1,6 +1,5 @@
 """Startup checks on a data directory shared by workers."""
 
-import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -61,13 +60,6 @@ def test_the_secret_has_32_bytes_and_is_private(config: Config) -> None:
     secret = Path(config.data_dir, "secret")
     assert len(bytes.fromhex(secret.read_text())) == 32
     assert secret.stat().st_mode & 0o777 == 0o600
-
-
-def test_new_standalone_workers_keep_the_format_of_older_versions(config: Config) -> None:
-    load_or_create_workers(ENV, config)
-    stored = json.loads(Path(config.data_dir, "workers").read_text())
-    assert stored["format"] == 1
-    assert list(stored) == ["format", "cluster_id", "workers", "peers"]
 
 
 def test_a_standalone_node_becomes_worker_1_where_it_is(config: Config) -> None:
@@ -132,5 +124,5 @@ def test_an_unreadable_identity_file_is_named_in_the_error(config: Config, conte
 def test_a_newer_format_is_rejected(config: Config) -> None:
     load_or_create_workers(ENV, config)
     path = Path(config.data_dir, "workers")
-    path.write_bytes(path.read_bytes().replace(b'"format":1', b'"format":3'))
+    path.write_bytes(path.read_bytes().replace(b'"format":2', b'"format":3'))
     assert "has format 3" in refusal(config)

@@ -31,6 +31,7 @@ from tests.node.scrub.support import SCRUB, segments
 from tests.support.http_api import Api, everywhere
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
+from tests.support.raw_client import COOPERATIVE
 from tests.support.waiting import until
 
 FAR_MS = START_MS + 1000 * DAY_MS
@@ -587,8 +588,9 @@ async def test_no_group_gets_an_event_while_its_erasure_waits_for_a_worker(clock
         await db.create_group("t", "late", mode="shared")
         await db.publish("t", CANARY, key="ann")
         silent = await node.connect()
-        fields = 1, "t", "g", "shared", "earliest", 1, "", True, 0, 0, "", 0, True
-        await silent.call(Subscribe, *fields)  # It is asked for its buffer, and never answers.
+        options = COOPERATIVE | {"slots": 0, "holds_nothing": True}
+        join = Subscribe(0, 1, "t", "g", "shared", "earliest", 1, "silent", **options)
+        await silent.call(join.numbered)  # It is asked for its buffer, and never answers.
         await silent.next_event()
         nursery.start_soon(partial(db.erase, "t", key="ann"))
         await trio.sleep(0.1)

@@ -6,7 +6,6 @@ import socket
 from contextlib import asynccontextmanager, nullcontext, suppress
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
@@ -29,7 +28,6 @@ from chronosdb.node.runtime.scheduling.forwarding_hold import ForwardingHold
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ConnectionLost, Overloaded, Timeout
 from chronosdb.wire.frames import frame
-from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.overload.kinds import NEW_WORK, batch_of
 from tests.process.http_protocol import cases
 from tests.process.http_protocol.conversation import Conversation
@@ -485,22 +483,6 @@ async def test_only_the_http_caller_that_sheds_is_refused(clock, other, status):
         await second.send_all(publish(**other))
         [reply] = await Conversation(second).replies()
         assert reply.status == status
-
-
-async def test_a_client_that_states_no_timeout_is_only_delayed(clock):
-    body = msgspec.msgpack.encode([1, PROTOCOL_VERSION, "old"])
-    hello = msgspec.msgpack.decode(body, type=m.Hello)
-    relayed = msgspec.msgpack.decode(msgspec.msgpack.encode(hello.relayed()), type=m.Hello)
-    async with topic_broker(clock) as (node, _):
-        client = await node.connect()
-        await client.close()
-        client._begin()
-        await client.dial()
-        await client.post(relayed)
-        await client._pump()
-        make_busy(node.node.admission, 11)
-        fill(node.node.admission.gate("native"))
-        await client.publish(event("late"))
 
 
 @pytest.mark.parametrize("busy_s", [6, 60])

@@ -12,6 +12,7 @@ from chronosdb.wire import partition_for
 from tests.ideal.real import run_real
 from tests.ideal.workloads import Event, Topic, Workload
 from tests.support.fleet import fleet_of, jobs
+from tests.support.raw_client import COOPERATIVE
 
 pytestmark = pytest.mark.long
 
@@ -128,7 +129,9 @@ async def test_a_partition_keeps_its_turn_if_its_event_is_handed_back(client, db
     events = jobs([0] * 30)
     assert len({partition_for(None, one.message_id.encode(), 3) for one in events}) == 3
     await db.publish_many("wide", events)
-    join = m.Subscribe(0, 1, "wide", "g", "shared", "earliest", 1, "o", cooperative=True)
+    join = m.Subscribe(
+        0, 1, "wide", "g", "shared", "earliest", 1, "o", slots=0, holds_nothing=True, **COOPERATIVE
+    )
     await client.call(join.numbered)
     [first] = await client.drain(20)
     runs = memoryview((0).to_bytes(8, "little") + (1).to_bytes(8, "little"))

@@ -12,9 +12,7 @@ from chronosdb.client.consuming.window import Window
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.slots import Slots
-from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
-from tests.node.groups.support import ids, publish
 from tests.support.fleet import LONG_S, fleet_of, jobs
 from tests.support.http_api import Api
 
@@ -409,17 +407,6 @@ async def test_a_consumer_of_batches_keeps_its_buffer_beside_a_worker(node, db):
             await fleet.add()
             await trio.sleep(5)
             assert len(await events.poll()) == 50
-
-
-@pytest.mark.parametrize(("background", "count"), [(False, 92), (True, 8)])
-async def test_an_older_client_is_a_worker_only_if_it_acks_like_one(client, background, count):
-    await publish(client, *(f"a{n}" for n in range(100)))
-    options = {"cooperative": True, "stall_ms": 60_000}
-    await client.call(m.Subscribe(0, 1, "t", "g", "fair", "earliest", 256, "o", **options).numbered)
-    assert len(ids(await client.drain(20))) == 8
-    runs = memoryview((0).to_bytes(8, "little") + (8).to_bytes(8, "little"))
-    await client.call(m.Ack(0, 1, 0, runs, 0, background).numbered)
-    assert len(ids(await client.drain(20))) == count
 
 
 async def test_a_forced_reset_takes_back_the_buffers(node, db):

@@ -8,6 +8,7 @@ from chronosdb.contrib.celery.names import Names
 from chronosdb.node.groups.priority_topics import queue_topic
 from chronosdb.node.groups.unstarted import Unstarted
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import InvalidArgument
 from tests.node.groups.support import count_starts, freezable, ids, limited, publish
 from tests.support.http_api import Api
 from tests.support.in_process import topic_broker
@@ -102,20 +103,6 @@ async def test_an_expired_event_uses_no_turn(node, client, db):
     await publish(client, "a0", "b0", "b1", "b2")
     await client.subscribe(mode="fair", credit=1)
     assert ids(await client.drain(100)) == ["a0"]
-
-
-async def subscribe_as_an_older_worker(client):
-    options = {"cooperative": True, "stall_ms": 600_000}
-    request = m.Subscribe(0, 1, "t", "g", "fair", "earliest", 256, "old", **options)
-    await client.call(request.numbered)
-
-
-async def test_an_older_worker_gets_few_events_of_a_fair_group_until_it_is_idle(client):
-    await publish(client, *(f"a{n}" for n in range(100)))
-    await subscribe_as_an_older_worker(client)
-    assert len(ids(await client.drain(50))) == 8
-    await client.post(m.Idle(1))
-    assert len(ids(await client.drain(50))) == 8
 
 
 def test_a_member_that_announces_nothing_takes_bounded_memory():
@@ -253,3 +240,9 @@ async def test_a_story_says_that_an_event_waits_for_an_earlier_one(db):
         await db.publish("t", b"", message_id="b")
         await db.update_group("t", "g", rate=100)
         assert (await db.story("t", "b")).of("g").held_by == "order"
+
+
+async def test_a_cooperative_client_of_an_older_version_is_told_to_upgrade(client):
+    request = m.Subscribe(0, 1, "t", "g", "fair", "earliest", 256, "old", cooperative=True)
+    with pytest.raises(InvalidArgument, match=r"needs inquiries, resumes, slots, .*: upgrade"):
+        await client.call(request.numbered)

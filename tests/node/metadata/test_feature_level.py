@@ -37,7 +37,7 @@ def levels(nodes):
 def test_a_new_command_or_argument_needs_a_level():
     base = [command for command, _ in _OPS.values() if command not in COMMAND_LEVELS]
     assert len(base) == 39
-    assert sum(len(fields(command)) for command in base) == 51
+    assert sum(len(fields(command)) for command in base) == 104
 
 
 def test_a_new_topic_setting_needs_a_level_that_is_not_released():

@@ -16,6 +16,7 @@ from tests.support.fleet import fleet_of
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
+from tests.support.raw_client import COOPERATIVE
 
 #: Of four partitions, these keys belong to the first, the second and the last.
 STAYS, MOVES, ALSO_MOVES = (next(key for key in KEYS if home(key, 4) == n) for n in (0, 1, 3))
@@ -462,7 +463,7 @@ async def test_a_frozen_worker_keeps_a_job_that_another_frozen_one_had_handed_ba
 
 
 async def subscribe_as_a_worker(client, member):
-    options = {"cooperative": True, "resumes": True, "holds_nothing": True, "stall_ms": 600_000}
+    options = COOPERATIVE | {"holds_nothing": True, "stall_ms": 600_000}
     request = Subscribe(0, 1, "t", "g", "shared", "earliest", 2, member, slots=2, **options)
     await client.call(request.numbered)
 

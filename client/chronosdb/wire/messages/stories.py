@@ -86,8 +86,8 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     Attributes:
         state: "waiting", "running", "retrying", "acked", "expired", "withdrawn" or "dead";
             "stopped" if `cancel(running=True)` has ended an attempt;
-            "skipped" if the group began after the event; "finished" if the record that
-            settled it has no reason.
+            "skipped" if the group began after the event; "finished" if a node of the
+            previous release does not know why the group is done with it.
         attempt: The running attempt, or the next one of a retry; otherwise 0.
         next_ts: When the retry is due, in epoch ms.
         worker: The member that runs the event, or has it in its buffer.

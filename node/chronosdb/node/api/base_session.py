@@ -153,7 +153,7 @@ class BaseSession:
             await self._open(topic, index)
         return self._broker.partition(topic, index, expected_count)
 
-    def require(self, kind: type[m.Message]) -> None:
+    def _require(self, kind: type[m.Message]) -> None:
         """Raise Conflict unless every node can read the records that a kind of request writes."""
         require_level(self._backend.metadata.view, kind.level, kind.feature)
 

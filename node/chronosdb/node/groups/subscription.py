@@ -13,7 +13,7 @@ from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
-from chronosdb.node.partition.views.roster import LEGACY
+from chronosdb.node.partition.views.roster import PLAIN
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.sched import Run, RunSet
@@ -43,8 +43,6 @@ _LOOK_S: Final = 0.002
 _SMALL_FRAME_BYTES: Final = 32 * 1024
 #: The smallest frame size for a slow link.
 _PACED_BYTES_MIN: Final = 8 * 1024
-#: The slots that a worker is taken to have at first, if its library is too old to declare them.
-_ASSUMED_SLOTS: Final = 8
 #: The ranges of events that one message stops.
 _STOP_RUNS: Final = 1024
 
@@ -78,11 +76,10 @@ class Subscription(Member):
         #: The member's name on all nodes; empty if it is attached to this node only.
         self.member = request.member
         self.worker: WorkerInfo = WorkerInfo(client, request.member, request.host, request.pid)
-        self._answers = request.inquiries
         #: The unanswered inquiries by serial number, and the last number used.
         self._inquiries: dict[int, Future[Holdings]] = {}
         self._serial = 0
-        self.entry = entry_of(request.member) if request.resumes and request.member else LEGACY
+        self.entry = entry_of(request.member) if request.cooperative else PLAIN
         self._holds_nothing = request.holds_nothing
         #: The serial number and the callback of each partition's unanswered `AskLeases`.
         self._lease_requests: dict[int, tuple[int, Callable[[LeaseReport], None]]] = {}
@@ -108,11 +105,10 @@ class Subscription(Member):
         self.ack_timeout_ms = 0
         self._on_ack_timeout = on_ack_timeout
         self.slots = _slots(request)
-        self._is_assumed = request.slots is None
         self.reserves = request.reserves
-        self.times = request.times
-        self.has_windows = request.windows and bool(request.slots)
-        self.takes_permits = request.permits and not request.reserves
+        self.times = request.cooperative
+        self.has_windows = request.cooperative and bool(request.slots)
+        self.takes_permits = request.cooperative and not request.reserves
         #: None unless the client announces its starts.
         self._unstarted = Unstarted(member_id) if request.slots else None
         #: Whether the client has yet to confirm that events were taken back.
@@ -224,15 +220,6 @@ class Subscription(Member):
             while self.is_owed_events():  # noqa: ASYNC110 - a read, a rate or a rival can end it
                 await trio.sleep(_LOOK_S)
 
-    def note_ack(self, *, is_like_worker: bool) -> None:
-        """Tell a worker from a consumer of batches, if its library is too old to declare slots.
-
-        A worker acks in the background, or commits one event at a time.
-        """
-        if self._is_assumed and self.slots is not None and self.slots.applies != is_like_worker:
-            self.slots.classify(is_worker=is_like_worker)
-            self.wake()
-
     @override
     def requeue_unannounced(self) -> None:
         if self._unstarted is None or self.silent_since_s is None or self.gone:
@@ -265,7 +252,7 @@ class Subscription(Member):
     def take_back(self, partition: int, held: int, need: Need) -> None:
         if self.gone or not self.cooperative:
             return
-        if need is Need.ALL and self._answers:
+        if need is Need.ALL:
             self._serial += 1
             self._send(Inquire(self.subscription, partition, self._serial, release=True))
             return
@@ -274,7 +261,7 @@ class Subscription(Member):
 
     @override
     def stop(self, partition: int, generation: int, runs: Sequence[Run]) -> None:
-        for at in range(0, len(runs), _STOP_RUNS) if self._answers and not self.gone else ():
+        for at in range(0, len(runs), _STOP_RUNS) if self.cooperative and not self.gone else ():
             self._serial += 1
             packed = encode_runs(runs[at : at + _STOP_RUNS])
             self._send(
@@ -304,9 +291,9 @@ class Subscription(Member):
     async def inquire(self, partition: int) -> Holdings:
         """Return what the client holds, once it has obeyed every earlier `take_back`.
 
-        A client that is too old or too slow to answer counts as having started all its events.
+        A client that is not cooperative, or too slow to answer, counts as having started all its events.
         """
-        if self._answers and not self.gone:
+        if self.cooperative and not self.gone:
             serial = self._serial = self._serial + 1
             answer = self._inquiries[serial] = Future[Holdings]()
             try:
@@ -356,13 +343,10 @@ class Subscription(Member):
 
 
 def _slots(request: Subscribe) -> Slots | None:
-    """Return a member's slots. Of older libraries, only workers allow for stalls by default.
+    """Return a member's slots.
 
-    Any other consumer that does so is found out by its first ack; see `Subscription.note_ack`.
     A worker that has asked for a large buffer is taken to be quick until it proves otherwise.
     """
-    if request.slots is None and request.cooperative and request.stall_ms:
-        return Slots(_ASSUMED_SLOTS, ahead=MAX_CREDITS)
     if not request.slots:
         return None
     is_large = request.credits > request.slots + WORKER_BUFFER and not request.reserves

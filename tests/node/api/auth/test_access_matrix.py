@@ -31,7 +31,7 @@ from tests.support.secured import ADMIN_TOKEN, check_matrix, secured_cluster
 JOIN = Join(Caller(), "consumer", {"range": b""}, frozenset("t"), 60, 60, confirms_id=True)
 REPLAY = m.Replay(0, 1, "t", 0, "offset", None, None, None, False, None, 99)
 PRODUCER = Identity(1, 0)
-FIRST = Sequenced(1, 0, 0, may_start=True)
+FIRST = Sequenced(1, 0, 0, may_start=True, digest=0)
 #: The operations that no row of `REQUESTS` reaches: what each needs, and its arguments.
 CALLS = {
     "publish": ("publish topic", ("t", 0, BATCH)),

@@ -3,10 +3,8 @@
 import pytest
 import trio
 
-from chronosdb.node.frontends.kafka.errors import KafkaError
 from chronosdb.node.frontends.kafka.names import group_id_of, group_name, is_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode
-from chronosdb.node.frontends.kafka.topic_configs import TopicConfigs
 from tests.support.kafka import RawKafka, kafka_broker
 from tests.support.kafka_member import Member, assignment, coordinator, stable_pair
 
@@ -63,15 +61,6 @@ async def test_invalid_topics_get_kafkas_errors_and_a_dry_run_creates_nothing(cl
                 assert (await create(raw, dry_run=dry_run, **fields)).error_code.name == error
         assert not (await create(raw, dry_run=True)).error_code
         assert await configs_of(raw, "new") is ErrorCode.unknown_topic_or_partition
-
-
-def test_below_level_2_only_configs_with_a_new_effect_are_refused():
-    defaults = {"retention_ms": 0, "dedup_window_ms": 9, "timestamp_type": 0, "cleanup": 0}
-    configs = TopicConfigs(defaults, 1)
-    old = {"segment.ms": "1", "segment.bytes": "big", "message.timestamp.type": "CreateTime"}
-    assert configs.new_settings(old | {"cleanup.policy": "delete"}) == {}
-    with pytest.raises(KafkaError, match="feature level 2"):
-        configs.new_settings({"message.timestamp.type": "LogAppendTime"})
 
 
 async def alter(raw, *configs, api="incremental_alter_configs", **fields):

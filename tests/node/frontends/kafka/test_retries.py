@@ -6,6 +6,7 @@ import trio
 from chronosdb.node.frontends.kafka.record_decoder import RecordDecoder, open_batch
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.partition.trimming import compaction
+from chronosdb.node.partition.writing.produce import NumberedBatch
 from tests.node.fired.support import CANARY, finished, holders
 from tests.node.partition.support import HOW, reopen
 from tests.support.kafka import RawKafka, kafka_broker, record, record_batch
@@ -70,7 +71,8 @@ def test_the_digest_is_a_stored_format():
 
 async def test_a_batch_that_was_stored_without_a_digest_has_retries(node, monkeypatch):
     with monkeypatch.context() as older:
-        older.setattr(RecordDecoder, "digest", lambda _: None)
+        store = NumberedBatch.store_results
+        older.setattr(NumberedBatch, "store_results", lambda *given: store(*given)[:2])
         await send_each(node, [record()])
     assert await send_each(node, [record()]) == [0]
 

@@ -91,6 +91,11 @@ class SubscriptionOperations(BaseSession):
         number = request.subscription
         consumers = self._backend.consumers
         sink = self._sink
+        if request.cooperative and (lacking := request.lacking()):
+            raise InvalidArgument(
+                f"a cooperative subscription needs {', '.join(lacking)}: upgrade this client to"
+                " ChronosDB 0.12.0 or later"
+            )
         if number in self._subscriptions:
             raise Conflict(f"subscription {number} already exists; subscribe with an unused id")
         member = Subscription(
@@ -139,7 +144,6 @@ class SubscriptionOperations(BaseSession):
         """
         member = self._member(subscription)
         group = self._group(member, partition)
-        member.note_ack(is_like_worker=background)
         if timings and (len(timings) % TIMING.size or len(timings) > MAX_TIMINGS * TIMING.size):
             raise InvalidArgument(
                 f"an ack takes up to {MAX_TIMINGS} timings of {TIMING.size} bytes"

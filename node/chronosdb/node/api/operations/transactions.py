@@ -59,7 +59,6 @@ class TransactionOperations(BaseSession):
             is_early = member is not None and member.reserves and not request.effects
         notes = []
         if opened and member and (member.topic, member.group) == (request.topic, group):
-            member.note_ack(is_like_worker=sum(stop - start for start, stop in runs) == 1)
             for start, stop, attempt in held:
                 opened.resume(member, [(start, stop)], attempt, generation)
             if is_early:  # Before the ack, so that no story takes that for a success.

@@ -54,7 +54,7 @@ class ConnectionRelay:
             on_open()
             await tunnel.describe(client)
             # Without the node's name, the target cannot relay it again.
-            await tunnel.send_all(Session(Role.CLIENT).send(hello.relayed()))
+            await tunnel.send_all(Session(Role.CLIENT).send(hello.to("")))
             async with trio.open_nursery() as watching:
                 scope = watching.cancel_scope
                 watching.start_soon(_watch, tunnel, scope)

@@ -174,7 +174,7 @@ class Buffers:
         slots = buffer.slots
         pool = self._pool
         held = self._queue.in_flight(member.id)
-        if not (held and slots.applies) or member.has_started(buffer.latest.sent):
+        if not held or member.has_started(buffer.latest.sent):
             pool.started = max(pool.started, buffer.latest.number)
             del self._buffers[member.id]
             return

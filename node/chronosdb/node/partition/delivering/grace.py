@@ -39,7 +39,7 @@ from chronosdb.node.partition.stored.records import (
     unpack_runs,
 )
 from chronosdb.node.partition.views.groups import GroupState
-from chronosdb.node.partition.views.roster import LEGACY, PULLERS, Roster
+from chronosdb.node.partition.views.roster import PLAIN, PULLERS, Roster
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.sched import GroupQueue, Instant, KeyLimiter, Lease, RunSet, Stage
 from chronosdb.wire.limits import MAX_EXTEND_MS
@@ -132,7 +132,7 @@ class Grace:
         self._is_waiting = False
         #: When the last lease of an HTTP client ends, and the longest that it is waited for.
         self._pulled_until_ms = self._pulled_wait_ms = 0
-        self._had_legacy = False
+        self._had_plain = False
         self._is_withholding = False
         #: Whether the former leader's log named the leased events.
         self._is_exact = True
@@ -146,8 +146,8 @@ class Grace:
         `end` is the number of events that had fired when this leader took over.
         """
         now = self._host.clock.instant()
-        self._awaited = roster.entries - {LEGACY}
-        self._had_legacy = LEGACY in roster.entries
+        self._awaited = roster.entries - {PLAIN}
+        self._had_plain = PLAIN in roster.entries
         self._is_exact = roster.handover is not None and roster.handover.is_exact
         if roster.handover is not None and roster.handover.pulled is not None:
             self._pulled = unpack_runs(roster.handover.pulled)
@@ -161,8 +161,8 @@ class Grace:
         self._is_waiting = (
             bool(self._rules.grace_ms) and roster.generation == self._group.generation
         )
-        if self._had_legacy and self._queue.lag(end):
-            self._host.repeats.missing(self._group.name, [LEGACY], ())
+        if self._had_plain and self._queue.lag(end):
+            self._host.repeats.missing(self._group.name, [PLAIN], ())
         if self._awaited:
             self._is_withholding = True
             self._queue.withhold(maybe_leased(roster, end), now.wall_ms + _SKEW_MS)
@@ -342,7 +342,7 @@ class Grace:
         """Return the unfinished events that are leased, if the next leader can resume them all."""
         pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
         holders = (self._members.get(lease.member) for *_, lease in pieces)
-        can_report = all(member is not None and member.entry != LEGACY for member in holders)
+        can_report = all(member is not None and member.entry != PLAIN for member in holders)
         if pieces and not (can_report and self._rules.grace_ms and len(pieces) <= RECORD_ROWS):
             return None
         return RunSet(piece[:2] for piece in pieces if self._queue.is_open(*piece[:2]))
@@ -420,7 +420,7 @@ class Grace:
 
     def _ask(self, member: Member) -> None:
         """Send a member `AskLeases`, unless it was asked already or cannot report leases."""
-        if member.entry not in {LEGACY, PULLERS} and member.id not in self._answered:
+        if member.entry not in {PLAIN, PULLERS} and member.id not in self._answered:
             is_expected = member.entry in self._awaited or member.entry in self._absent
             # A member that joined this leader without any events has nothing to report, so do not
             # wait for its answer. Ask it anyway, because the request tells it the epoch.
@@ -451,7 +451,7 @@ class Grace:
                 self._release(connection, Reason.UNREPORTED)
         if member.entry in self._awaited:
             self._awaited.remove(member.entry)
-            self.is_complete = not self._awaited and not self._had_legacy
+            self.is_complete = not self._awaited and not self._had_plain
             self.review()
         self._host.wake()
 

@@ -13,7 +13,7 @@ from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.records import Run
-from chronosdb.node.partition.views.roster import LEGACY
+from chronosdb.node.partition.views.roster import PLAIN
 from chronosdb.sched import GroupQueue, RunSet, Stage
 from chronosdb.sched.lease import Piece
 from chronosdb.wire.messages import Deliver, KeepsHistory, Message, Sharing, WorkerInfo
@@ -62,7 +62,7 @@ class Member(Protocol):
     #: How many requests of a polled member wait for an event. They have capacity once there is one.
     watchers: int = 0
     #: Its identity on a group's roster, which stays the same after a reconnect and on other nodes.
-    entry: int = LEGACY
+    entry: int = PLAIN
     #: The monotonic time at which it joined, if it had no events then.
     empty_at_ms: float = -math.inf
     #: Whether its application prefetches events, which it may not hand back for an idle member.

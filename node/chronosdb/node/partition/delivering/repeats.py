@@ -9,7 +9,7 @@ from chronosdb.node.partition.delivering.repeat_log import RepeatLog, Subject, d
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.records import Run
-from chronosdb.node.partition.views.roster import LEGACY, PULLERS
+from chronosdb.node.partition.views.roster import PLAIN, PULLERS
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.sched import Stage
 from chronosdb.sched.lease import Piece
@@ -57,7 +57,10 @@ class Repeats:
 
     def missing(self, group: str, entries: Iterable[int], connected: Iterable[Member]) -> None:
         """Report the roster entries whose members have not told this leader of their leases."""
-        names = {PULLERS: "(HTTP clients and webhooks)", LEGACY: "(clients before 0.5.0)"}
+        names = {
+            PULLERS: "(HTTP clients and webhooks)",
+            PLAIN: "(clients that are not cooperative)",
+        }
         for member in connected:
             if member.entry not in names and (worker := member.holder(self._identity.partition, 0)):
                 names[member.entry] = f"{tag_of(member.entry)} ({described(worker)})"

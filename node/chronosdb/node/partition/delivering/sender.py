@@ -296,7 +296,7 @@ def _lease(
     grants = group.queue.take(
         member.id, limit, end, now, buffered=member.cooperative, lease_ms=lease_ms
     )
-    if group.queue.suspects and member.slots is not None and member.slots.applies:
+    if group.queue.suspects and member.slots is not None:
         return isolation.place(group.queue, group.pool, member, grants, now.wall_ms)
     return grants
 

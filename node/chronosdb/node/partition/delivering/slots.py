@@ -62,8 +62,6 @@ class Slots:
     def __init__(self, least: int, ahead: int = 0) -> None:
         self.least = least
         self.state = OPEN
-        #: False if the member has turned out not to be a worker.
-        self.applies = True
         #: Whether other members could take its events.
         self.is_shared = False
         self.held = 0
@@ -80,12 +78,12 @@ class Slots:
     @property
     def is_limiting(self) -> bool:
         """Whether `room` applies, and not only the member's credits."""
-        return self.applies and (self._is_enforced or self.is_shared)
+        return self._is_enforced or self.is_shared
 
     @property
     def may_have_surplus(self) -> bool:
         """Whether the member holds more than its enforced slots, by our own estimate."""
-        is_estimated = self.applies and self._is_enforced and self.state is not DECLARED
+        is_estimated = self._is_enforced and self.state is not DECLARED
         return is_estimated and self.held > self.least
 
     @property
@@ -117,10 +115,6 @@ class Slots:
     def enforce(self, *, is_enforced: bool) -> None:
         """Note whether the group enforces the slots."""
         self._is_enforced = is_enforced
-
-    def classify(self, *, is_worker: bool) -> None:
-        """Note whether the member acts like a worker."""
-        self.applies = is_worker
 
     def rest(self) -> None:
         """Send the member nothing for now, because it is stuck."""

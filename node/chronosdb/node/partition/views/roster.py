@@ -7,8 +7,8 @@ from typing import Final
 
 from chronosdb.node.partition.stored.records import Handover, RosterChange
 
-#: The entry of all members whose clients cannot resume leases. Nobody waits for them.
-LEGACY: Final = 0
+#: The entry of all native members that are not cooperative, and so resume no leases. Nobody waits for them.
+PLAIN: Final = 0
 #: The entry of all pulling clients. They resume a lease by using its receipt, and cannot be asked.
 PULLERS: Final = 1
 
