@@ -113,7 +113,7 @@ def test_a_missing_schedule_is_not_found(machine, command):
 
 
 def test_schedules_are_bounded_in_number_and_in_bytes(machine, monkeypatch):
-    monkeypatch.setattr(limits, "SCHEDULES_MAX_V1", 2)
+    monkeypatch.setattr(limits, "FORMER_SCHEDULES_MAX", 2)
     monkeypatch.setattr(limits, "SCHEDULE_BYTES_TOTAL_MAX", 20)
     machine.put("a", definition=bytes(10))
     machine.put("b", definition=bytes(9))
@@ -160,7 +160,7 @@ def test_a_draft_is_in_a_snapshot_only_at_its_feature_level(machine, level, colu
 
 
 def test_the_limit_rises_with_the_feature_level(machine, monkeypatch):
-    monkeypatch.setattr(limits, "SCHEDULES_MAX_V1", 1)
+    monkeypatch.setattr(limits, "FORMER_SCHEDULES_MAX", 1)
     monkeypatch.setattr(limits, "SCHEDULES_MAX", 2)
     machine.put("a")
     assert machine.put("b").status is Status.LIMIT

@@ -723,7 +723,7 @@ export interface components {
             schedule_ts: number | null;
             /**
              * Format: int64
-             * @description How long a duplicate's original has been stored, in ms. Absent with `replace` or `if_pending`, and if the partition's leader runs 0.11.0 or earlier.
+             * @description How long a duplicate's original has been stored, in ms. Absent with `replace` or `if_pending`.
              */
             age_ms?: number;
         };
@@ -838,7 +838,7 @@ export interface components {
             since: number | null;
             /** @description The end of the period of cancel times, which is not part of it. */
             until: number | null;
-            /** @description The id of a bulk cancel, which undoes exactly that one. Needs feature level 4. */
+            /** @description The id of a bulk cancel, which undoes exactly that one. */
             cancel_id: string | null;
         };
         /**
@@ -920,7 +920,7 @@ export interface components {
             outcome?: "expired" | "failed" | "finished" | "retried" | "retrying" | "skipped" | "succeeded" | "unfinished" | "withdrawn";
             /** @description The start of the reason for its last failure in that group. */
             reason?: string;
-            /** @description The job's status in that group. A leader before 0.12.0 omits it. */
+            /** @description The job's status in that group. */
             status?: string;
             /** @description The failure's exception type and place, without the details of one event. */
             cause?: string;
@@ -993,7 +993,7 @@ export interface components {
             suspicion?: number;
             /**
              * Format: int64
-             * @description When the lease began, on the leader's clock. Nodes before 0.6.0 omit it.
+             * @description When the lease began, on the leader's clock.
              */
             sent_ts?: number;
             /**
@@ -1292,7 +1292,7 @@ export interface components {
             ended_as: string | null;
             /** @description The last ten attempts that have ended, if the group has `history`. */
             attempts: components["schemas"]["Attempt"][];
-            /** @description What is known of the job: failed, lost, terminated, retrying, retried, expired, running, waiting, cancelled, succeeded, ignored, unknown, skipped. Later versions may add others. Null from a leader before 0.12.0. */
+            /** @description What is known of the job: failed, lost, terminated, retrying, retried, expired, running, waiting, cancelled, succeeded, ignored, unknown, skipped. Later versions may add others. */
             status: string | null;
             /** @description A succeeded job's result, which is any JSON value; otherwise null. */
             result: unknown;
@@ -2314,7 +2314,7 @@ export interface operations {
                      * @default false
                      */
                     running?: boolean;
-                    /** @description The id of a bulk cancel, which undoes exactly that one. Needs feature level 4. */
+                    /** @description The id of a bulk cancel, which undoes exactly that one. */
                     cancel_id?: string | null;
                     /** @description The event's key, as text. Events with the same key share a partition. */
                     key?: string | number | null;

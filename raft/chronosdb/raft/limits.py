@@ -27,7 +27,7 @@ OWNERS_BYTES_TOTAL_MAX = 64 * 1024 * 1024
 DIRECTORY_ID_CHARS_MAX = 32
 SCHEDULES_MAX = 200_000
 #: The limit that an old journal replays with; see `machine/former_levels.py`.
-SCHEDULES_MAX_V1 = 10_000
+FORMER_SCHEDULES_MAX = 10_000
 #: An event id (schedule name, generation and time) must fit 128 bytes.
 SCHEDULE_NAME_CHARS_MAX = 80
 SCHEDULE_EVENT_ID_CHARS_MAX = 128

@@ -36,7 +36,7 @@ class TopicTimeline(Struct, frozen=True, array_like=True):
     lag: dict[str, int]
     due: list[int]
     paused: list[str] = field(default_factory=list)
-    log_bytes: int | None = None
+    log_bytes: int = 0
 
 
 class Activity(Struct, frozen=True, array_like=True):

@@ -28,7 +28,7 @@ class Relaying:
         Raises:
             NotFound: there is no such member.
             ConnectionLost: it is down or out of reach.
-            Conflict: it runs, but relaying is off, or it is too old.
+            Conflict: it runs, but relaying is off.
         """
         peers = self._mode.peers
         nodes = self._mode.metadata.view.nodes.values()

@@ -109,7 +109,6 @@ def _merge(info: TopicInfo, parts: Sequence[m.TopicTimeline]) -> m.TopicTimeline
     lag = Counter[str]()
     for part in parts:
         lag.update(part.lag)
-    sizes = [part.log_bytes for part in parts if part.log_bytes is not None]
     return m.TopicTimeline(
         name=info.name,
         partitions=info.partitions,
@@ -119,7 +118,7 @@ def _merge(info: TopicInfo, parts: Sequence[m.TopicTimeline]) -> m.TopicTimeline
         dead_letters=sum(part.dead_letters for part in parts),
         lag=dict(lag),
         due=list(map(sum, zip_longest(*(part.due for part in parts), fillvalue=0))),
-        log_bytes=sum(sizes) if len(sizes) == len(parts) else None,
+        log_bytes=sum(part.log_bytes for part in parts),
     )
 
 

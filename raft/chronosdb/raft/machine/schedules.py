@@ -88,7 +88,7 @@ class Schedules:
             return Result(Status.OK, id=known.generation)
         most = limits.SCHEDULES_MAX
         if level < former_levels.MANY_SCHEDULES:
-            most = limits.SCHEDULES_MAX_V1
+            most = limits.FORMER_SCHEDULES_MAX
         if known is None and len(self._schedules) >= most:
             return too_many("schedules", most)
         grown = self._nbytes + len(c.definition) - (len(known.definition) if known else 0)

@@ -52,6 +52,8 @@ async def test_invalid_topics_get_kafkas_errors_and_a_dry_run_creates_nothing(cl
         ({"configs": {"retention.ms": "-2"}}, "invalid_config"),
         ({"configs": {"chronos.acks": "-" + "9" * 19}}, "invalid_config"),
         ({"configs": {"flush.ms": "-3"}}, "invalid_config"),
+        ({"configs": {"compression.type": "zip"}}, "invalid_config"),
+        ({"configs": {"segment.bytes": "large"}}, "invalid_config"),
         ({"configs": {"min.cleanable.dirty.ratio": "2"}}, "invalid_config"),
         ({"configs": {"retension.ms": "1"}}, "invalid_config"),
     ]

@@ -415,7 +415,7 @@ _STATISTICS: Final = {
     "TopicStats.lag": "The number of fired events that the slowest group has not finished with.",
     "TopicTimeline.dead_letters": "For a dead-letter topic, the number of unhandled letters.",
     "TopicTimeline.lag": "By group, the number of fired events that it has not finished with.",
-    "TopicTimeline.log_bytes": "The size of one replica of its logs; null if a node is too old to say.",
+    "TopicTimeline.log_bytes": "The size of one replica of its logs.",
     "TopicTimeline.paused": "The consumer groups that are paused.",
     "unknown": "The number of unavailable partitions, which the counts leave out.",
     "upcoming": "The number of events due in each of the next minutes.",

@@ -219,7 +219,7 @@ function topicTable(axis, topics, params) {
       ["Highest lag", reported(highestLag), "number"],
       ["Dead letters", (t) => linked(t.letters, "dead-letters", t), "number"],
       counts("Partitions", "partitions"),
-      ["Size", (t) => (t.unknown || t.log_bytes === null ? muted("unknown") : size(t.log_bytes)), "number"],
+      ["Size", (t) => (t.unknown ? muted("unknown") : size(t.log_bytes)), "number"],
       ["", (t) => linkButton("Settings", "topic", { name: t.name }), "actions"],
     ]),
     pager("timeline", params, next),
