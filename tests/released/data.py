@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from chronosdb.client import AuthError, ChronosError, Client, Conflict, Event, Guard, connect
+from chronosdb.wire.limits import OLDEST_LEVEL
 from tests.released import integrations, jobs, kafka_wire
 from tests.released.compare import Certain, Facts, broken, confirmed
 from tests.released.nodes import (
@@ -227,6 +228,8 @@ async def stored(site: Site, given: Facts) -> Facts:
     """Everything that can be read without changing it."""
     async with asyncio.timeout(PATIENCE), connect(site.address(), **site.login()) as db:
         await in_sync(db)
+        level = (await db.cluster.upgrade_status()).feature_level
+        assert level >= OLDEST_LEVEL, f"the nodes serve at feature level {level}"
         status = await db.cluster.status()
         topics = [one for one in await db.topics() if one.name[0] != "_"]  # not the node's own
         topics = [one for one in topics if one.name not in (SPLITTING, *LENT)]
@@ -659,9 +662,7 @@ async def _keys(db: Client, site: Site) -> Facts:
             found[f"publish erased {era}"] = error.code
     found["erased now"] = counted = await db.erase("profiles", key="user-5", dry_run=True)
     reported = await db.erase("profiles", key="user-5")
-    # An old cluster is not finalized here. Below level 5, a repeated request may report too few.
-    level = (await db.cluster.upgrade_status()).feature_level
-    assert reported == counted or level < 5, f"an erasure of {counted} reported {reported}"
+    assert reported == counted, f"an erasure of {counted} reported {reported}"
     left = await db.erase("profiles", key="user-5", dry_run=True)
     assert not left.events, f"an erasure left {left}"
     while not (await db.erasure_status("mails")).done:
