@@ -6,6 +6,8 @@ Nodes of both versions are killed with SIGKILL, also after finalizing. A release
 extracted from git and uses this environment's libraries. The load and checker come from
 `tests.process.load`. The released client runs against the mixed cluster, the finalized cluster and
 an upgraded standalone node. A worker of each version runs long jobs throughout.
+
+A cluster below the oldest feature level must refuse a rolling upgrade, and take one as a whole.
 """
 
 import json
@@ -13,6 +15,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -21,26 +24,34 @@ import pytest
 import trio
 from rich.console import Console
 
-from chronosdb.client import ChronosError, Client, Conflict, InvalidArgument, connect
+from chronosdb.client import ChronosError, Conflict, InvalidArgument, connect
 from chronosdb.raft import LATEST_LEVEL, Options
-from tests.process.harness import NodeDied, NodeProcess
+from chronosdb.wire.limits import OLDEST_LEVEL
+from tests.process.harness import NodeDied, NodeProcess, http_get
 from tests.process.load.display import workplace
 from tests.process.load.plan import HEALED_MS, Plan
 from tests.process.load.run import Load, run_load
 from tests.process.load.world import TOPIC
+from tests.process.machine_cluster import Machine, machine_cluster
 from tests.process.upgrade_jobs import long_jobs
 from tests.proof.history import Recorder
 from tests.proof.screen import print_verdict
 from tests.support.releases import CURRENT, PREVIOUS, Version, extract, level_of
 
+#: The commit of 0.11.0, whose clusters are below `OLDEST_LEVEL`.
+_TOO_OLD: Final = "acac091b"
 _FILLERS: Final = 50
 _STEP_TIMEOUT_S: Final = 300.0
 
 
-async def run_released_client(released: Version, servers: str, *credentials: str) -> None:
-    program = Path(__file__).with_name("released_client.py")
+async def run_program(name: str, version: Version, *arguments: str) -> None:
+    program = Path(__file__).with_name(name)
     with trio.fail_after(_STEP_TIMEOUT_S):
-        await trio.run_process([*released, sys.executable, "-P", program, servers, *credentials])
+        await trio.run_process([*version, sys.executable, "-P", program, *arguments])
+
+
+async def run_released_client(released: Version, servers: str, *credentials: str) -> None:
+    await run_program("released_client.py", released, servers, *credentials)
     click.echo("the released client works")
 
 
@@ -190,26 +201,52 @@ async def upgrade_standalone(released: Version, directory: Path) -> None:
             node.wrapper = version
             node.options = ("--http", "off", *options)
             await node.start(_STEP_TIMEOUT_S)
-            async with connect(node.address, timeout=60) as db:
-                await _continue_life(db, number)
+            await run_program("upgrade_life.py", CURRENT, node.address, str(number))
         await run_released_client(released, node.address)
         await node.kill()
         await expect_refusal(node, released)
 
 
-async def _continue_life(db: Client, number: int) -> None:
-    await db.create_topic("kept", partitions=4)
-    assert await db.count_pending("kept") == number
-    for earlier in range(number + 1):
-        result = await db.publish("kept", b"", message_id=f"now-{earlier}")
-        assert result.duplicate == (earlier < number)
+async def upgrade_whole(directory: Path) -> None:
+    """Have a rolling upgrade from below the oldest level refused, and then follow its advice."""
+    old = extract(_TOO_OLD, directory / "old")
+    lives = map(str, count())
+    async with machine_cluster(directory) as cluster:
+
+        async def continue_life(client: Version) -> None:
+            for machine in cluster.machines.values():
+                await _until_machine_in_sync(machine)
+            await run_program("upgrade_life.py", client, cluster.servers, next(lives))
+
+        cluster.wrapper = old
+        await cluster.found("a", "b", "c")
+        await continue_life(old)
+        first = cluster["a"]
+        first.wrapper = CURRENT
+        with pytest.raises(NodeDied, match="Stop every node, install this version on all"):
+            await first.restart()
+        assert "Traceback" not in first.log_text()
+        first.wrapper = old
+        await first.restart()
+        await continue_life(old)
+        click.echo(f"a rolling upgrade from {_TOO_OLD} is refused, and the old version goes on")
+
+        for machine in cluster.machines.values():
+            assert await machine.stop(timeout_s=60) == 0
+            machine.wrapper = CURRENT
+        await cluster.start("a", "b", "c")
+        await continue_life(CURRENT)
+        async with cluster.connect() as db:
+            assert (await db.cluster.upgrade_status()).feature_level >= OLDEST_LEVEL
+        await first.kill()
+        await expect_refusal(first, old)
+    click.echo("stopped whole, that cluster is upgraded")
+
+
+async def _until_machine_in_sync(machine: Machine) -> None:
     with trio.fail_after(_STEP_TIMEOUT_S):
-        async with db.consume("kept", group="g", mode="shared") as events:
-            event = await anext(aiter(events))
-            assert event.message_id == f"now-{number}"
-            await event.ack()
-    assert (await db.group("kept", "g")).lag == 0
-    await db.publish("kept", b"", after=86_400)
+        while (await http_get(machine.http, "/in-sync"))[0] != 200:  # noqa: ASYNC110
+            await trio.sleep(0.2)
 
 
 @click.command()
@@ -222,6 +259,8 @@ def main(seed: int, rate: float, secure: bool) -> None:
     with workplace("chronos-upgrade-") as place:
         released = extract(PREVIOUS, place.path / "released")
         trio.run(upgrade_standalone, released, place.path)
+        (place.path / "whole").mkdir()
+        trio.run(upgrade_whole, place.path / "whole")
         plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1, secure=secure)
         result, verdict = run_load(place.path, plan, partial(RollingUpgrade, released))
         print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)
