@@ -12,8 +12,8 @@ from chronosdb.client import ChronosError, Reject, Worker, connect, sync
 SETTINGS = jobs.SETTINGS
 
 
-def handle(payload: str):
-    if then := jobs.run(payload, can_fail=True):
+def handle(event, payload: str):
+    if then := jobs.run(payload, can_fail=True, sleep=event.wait_for_stop):
         raise (Reject if then == "reject" else RuntimeError)("as asked")
 
 
