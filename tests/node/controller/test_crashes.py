@@ -10,7 +10,7 @@ from chronosdb.node.backup.cut import take_cut
 from chronosdb.node.controller.crashes import OldLeases, look_crashed
 from chronosdb.node.controller.messages import Heartbeat
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.raft import NodeInfo, NodeState
+from chronosdb.raft import NodeInfo, NodeState, Options
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded
@@ -161,7 +161,8 @@ async def test_a_new_controller_waits_for_the_lease_of_a_node_that_only_it_canno
 async def test_a_silent_leaders_successor_delivers_at_the_heartbeat_timeout(nodes, is_controller):
     former, others = await leader_of_t(nodes, is_controller)
     nodes.hosts.isolate(former.name, [other.name for other in others])
-    await trio.sleep(1.7)
+    # Without a controller, the Raft election comes first, and its timeout is random.
+    await trio.sleep(Options().election_max_s + 0.1 if is_controller else 1.7)
     assert any(map(serves, others))
     nodes.hosts.heal()
 

@@ -32,7 +32,7 @@ async def test_a_dead_nodes_partitions_fail_over_with_the_same_isr(cluster) -> N
     assert led
     await victim.crash()
     took_s = await cluster.until(lambda: victim.name not in cluster.now().leaders)
-    assert 1.0 < took_s < OPTIONS.fence_s + 0.5
+    assert took_s < 0.5  # Its closed port shows the crash.
     assert cluster.state(victim.name) is NodeState.FENCED
     now = cluster.now()
     for p in range(30):

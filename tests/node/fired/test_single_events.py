@@ -3,9 +3,6 @@
 import pytest
 import trio
 
-from chronosdb.node.peers import fanout_messages
-from chronosdb.node.peers.stateless_messages import ChangeAt
-from chronosdb.wire.errors import ProtocolError
 from tests.support.http_api import Api, cluster_api
 
 EVENT = "/topics/t/event"
@@ -101,27 +98,12 @@ async def test_half_a_place_is_refused(node, db):
     await Api(node).call("POST", RETRY, 400, all=True, **place)
 
 
-def make_leaders_old(monkeypatch):
-    """Have every node refuse a `ChangeAt` from another, as a node of 0.7.0 does."""
-    decode = fanout_messages.decode_request
-
-    def decode_as_before(peer, body):
-        if isinstance((envelope := decode(peer, body)).message, ChangeAt):
-            raise ProtocolError("unknown tag")
-        return envelope
-
-    monkeypatch.setattr(fanout_messages, "decode_request", decode_as_before)
-
-
 def place_in(stored):
     return {name: stored[name] for name in ("message_id", "partition", "offset")}
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_any_node_changes_an_event_whatever_its_leaders_version(clock, monkeypatch, is_old):
-    if is_old:
-        make_leaders_old(monkeypatch)
+async def test_any_node_changes_an_event_by_its_offset(clock):
     async with cluster_api(clock) as (api, _):
         for method, options in ("PATCH", {}), ("DELETE", {}), ("DELETE", {"running": True}):
             body = {"after": "2h"} if method == "PATCH" else None
@@ -130,24 +112,3 @@ async def test_any_node_changes_an_event_whatever_its_leaders_version(clock, mon
             for _ in range(3):  # The nodes take turns.
                 response = await api.send(method, EVENT, params=query, json=body)
                 assert response.json()["outcome"] == outcome
-
-
-@pytest.mark.long
-async def test_an_old_leader_makes_a_retry_due(clock, monkeypatch):
-    make_leaders_old(monkeypatch)
-    async with cluster_api(clock) as (api, nodes), nodes.library() as db, join(db) as events:
-        place = await publish(db)
-        for _ in range(3):
-            await (await events.receive(5)).nack(delay=3600)
-            assert (await api.post(RETRY, ids=["a"], **place))["count"] == 1
-
-
-@pytest.mark.long
-async def test_an_old_leader_spares_the_successor_of_a_replaced_event(clock, monkeypatch):
-    make_leaders_old(monkeypatch)
-    async with cluster_api(clock) as (api, nodes), nodes.library() as db:
-        query = {"message_id": "a", **await publish(db, after="1h")}
-        await publish(db, after="2h")
-        sent = [await api.send("DELETE", EVENT, params=query) for _ in range(3)]
-        assert sorted(response.status_code for response in sent) == [404, 409, 409]
-        assert (await db.get("t", "a")).state == "pending"

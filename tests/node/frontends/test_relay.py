@@ -7,14 +7,12 @@ import trio
 
 from chronosdb.client import (
     AuthError,
-    Conflict,
     ConnectionLost,
     NotFound,
     Overloaded,
     Worker,
     connect,
 )
-from chronosdb.node.peers import handshake
 from chronosdb.testing.network import AnyioStream
 from chronosdb.wire import messages as m
 from tests.support.in_cluster import cluster, unstarted_cluster
@@ -114,13 +112,6 @@ async def test_a_relay_ends_when_its_target_falls_silent(three):
     await trio.sleep(6)
     assert relayed(three) == 0
     three.hosts.heal()
-
-
-async def test_an_older_target_is_named_and_keeps_its_link(three, monkeypatch, caplog):
-    monkeypatch.setattr(handshake, "TUNNEL_PROTOCOL", "unknown to the listener")
-    with pytest.raises(Conflict, match="n2 is too old"):
-        await visit_node(three["n1"], "n2")
-    assert "lost the connection" not in caplog.text
 
 
 @pytest.mark.usefixtures("clock")

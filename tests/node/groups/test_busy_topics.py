@@ -23,21 +23,12 @@ def backlogs(topics, events, length_s, **options):
     ]
 
 
-@pytest.fixture(params=["present", "released"])
-def any_nodes(request, monkeypatch):
-    """A node of 0.8.0 does not say whether it has events."""
-    if request.param == "released":
-        monkeypatch.setattr(Subscription, "tell", lambda *_, **__: None)
-
-
-@pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("length_s", [0.27, 0.6])
 def test_a_worker_receives_one_event_for_each_start(length_s):
     _, _, wasted_s = run_real(Workload(2, 1, backlogs(12, 6, length_s)), 60)
     assert [at_s for at_s in wasted_s if 8 < at_s / length_s < 24] == []
 
 
-@pytest.mark.usefixtures("any_nodes")
 def test_the_partitions_of_three_topics_on_three_nodes_take_turns():
     topics = backlogs(3, 36, 0.5, partitions=3)
     starts_s, _, _ = run_real(Workload(2, 1, topics, nodes=3, detours_s=(0, 0.025, 0.05)), 12)

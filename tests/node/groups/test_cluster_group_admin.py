@@ -6,9 +6,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.groups import merge
 from chronosdb.node.peers import fanout_messages as f
-from chronosdb.raft import DeleteGroup, GroupInfo
+from chronosdb.raft import DeleteGroup
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded, Timeout
 from tests.support.cluster_consumer import assigned, attached, publish
@@ -75,15 +74,6 @@ async def test_the_list_sums_leased_and_retrying_events_over_the_nodes(clock: Mo
             assert group.lag == 6
             assert group.leased == 2
             assert group.retrying == 4
-
-
-def test_counts_are_unknown_while_an_earlier_release_leads_a_partition() -> None:
-    earlier = f.decode_response("n1", f.encode([202, [0], [["g", [], 3]]]))
-    current = f.GroupParts([1], [f.GroupPart("g", [], 4, 1, 2)])
-    [group] = merge.summaries([GroupInfo("t", "g", "shared", {}, 0)], 2, [earlier, current])
-    assert group.lag == 7
-    assert group.leased is None
-    assert group.retrying is None
 
 
 async def test_every_node_describes_the_whole_group(nodes) -> None:

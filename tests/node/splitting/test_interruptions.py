@@ -123,7 +123,7 @@ async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split
 
     ends = set()
     monkeypatch.setattr(Copier, "finish", finish)
-    async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
+    async with cluster(clock, lease_grace_ms=0) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
         controller = (await nodes.raft_leader()).name
         leader, stale = (name for name in nodes.nodes if name != controller)

@@ -387,24 +387,9 @@ async def test_a_max_pause_that_is_too_short_for_resuming_gives_the_split_up(clo
 async def test_a_connected_worker_that_cannot_answer_keeps_its_job(clock):
     async with standalone(clock) as (node, db):
         blocked = await node.connect()
-        fields = (
-            1,
-            "t",
-            "g",
-            "keyed",
-            "earliest",
-            1,
-            "blocked",
-            True,
-            0,
-            0,
-            "",
-            0,
-            False,
-            True,
-            True,
-        )
-        await blocked.call(Subscribe, *fields)  # It is asked for its leases, and never answers.
+        options = COOPERATIVE | {"slots": 0, "holds_nothing": True}
+        request = Subscribe(0, 1, "t", "g", "keyed", "earliest", 1, "blocked", **options)
+        await blocked.call(request.numbered)  # It is asked for its leases, and never answers.
         await publish(db, "job")
         await blocked.next_event()
         await split(db)

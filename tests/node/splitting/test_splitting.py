@@ -56,8 +56,8 @@ async def test_a_connected_consumer_goes_on_in_key_order(site):
     assert sorted(seen, key=lambda one: one[0]) == sorted(seen)
 
 
-async def test_with_a_short_max_pause_a_running_job_ends_before_the_split_and_starts_once(clock):
-    async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
+async def test_without_a_lease_grace_a_running_job_ends_before_the_split_and_starts_once(clock):
+    async with cluster(clock, lease_grace_ms=0) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
         await fill(db, "job")
         async with db.consume("t", group="g", mode="shared") as events:
