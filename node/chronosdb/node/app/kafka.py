@@ -42,7 +42,7 @@ class KafkaListener:
         try:
             from chronosdb.node.frontends.kafka import server  # noqa: PLC0415
         except ModuleNotFoundError as error:
-            remedy = "install it with: pip install 'chronosdb[kafka]'"
+            remedy = "install ChronosDB with the extra `kafka`, as in: pip install '.[kafka]'"
             raise ConfigError([f"kafka_listen needs the module {error.name}; {remedy}"]) from None
         self._server_type = server.KafkaServer
 

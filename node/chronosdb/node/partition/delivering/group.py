@@ -69,7 +69,7 @@ _LATER_MAX: Final = 1024
 #: An id that no member has.
 FORMER_HOLDER: Final = 0
 
-PassOn: TypeAlias = Callable[["Group", Sequence[Run], Outcome, ChronosError | None], None]
+type PassOn = Callable[[Group, Sequence[Run], Outcome, ChronosError | None], None]
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True)
