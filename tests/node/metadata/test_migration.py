@@ -93,12 +93,13 @@ def older_version(monkeypatch):
 
 @pytest.mark.parametrize("old", [0, OLD])
 @pytest.mark.parametrize(("delay_ms", "level"), [(86_400_000, LATEST_LEVEL), (0, OLDEST_LEVEL)])
-async def test_a_standalone_node_migrates_at_its_start(clock, old, delay_ms, level):
+async def test_a_standalone_node_migrates_at_its_start(clock, old, delay_ms, level, caplog):
     async with old_node(clock, old, finalize_upgrade_after_ms=delay_ms) as node:
         await node.start()
         assert await stored(node) == IDS
         assert node.node.mode.metadata.view.feature_level == level
         assert pinned_level(node) == level
+    assert caplog.text.count("migrating this store") == 1
 
 
 async def test_a_standalone_node_that_cannot_pin_opens_nothing_and_says_why(clock, monkeypatch):

@@ -56,12 +56,21 @@ async def migrate_standalone(finalizer: Finalizer) -> None:
     Raises:
         ConfigError: the disk has no space for that.
     """
+    if finalizer.level < OLDEST_LEVEL and not finalizer.is_new:
+        _announce(finalizer)
     try:
         await finalizer.finalize_at_start(single_program=True)
         if finalizer.level < OLDEST_LEVEL:
             await finalizer.raise_level(OLDEST_LEVEL, peers=())
     except ChronosError as error:
         raise ConfigError([f"cannot upgrade the data directory: {error.message}"]) from None
+
+
+def _announce(finalizer: Finalizer) -> None:
+    logger.warning(
+        "migrating this store from feature level %d; versions before 0.12.0 will no longer open it",
+        finalizer.level,
+    )
 
 
 class ClusterMigration:
@@ -101,6 +110,7 @@ class ClusterMigration:
         if finalizer.level < OLDEST_LEVEL and not finalizer.is_new:
             await self._wait_for_first_dials()
             self._refuse_peers_below(finalizer.status().supported_level)
+            _announce(finalizer)
         await finalizer.finalize_at_start(single_program=single_program)
         if finalizer.level < OLDEST_LEVEL:
             await finalizer.raise_level(OLDEST_LEVEL, peers=self._connected_majority())

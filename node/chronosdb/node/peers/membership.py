@@ -53,8 +53,8 @@ class PeerList(PeerValidator):
         self.levels[node] = level
         if self.is_outdated(node):
             return Refusal.PROTOCOL, (
-                f"the cluster needs feature level {self.required_level}, but node {node} supports"
-                f" only level {level}: upgrade ChronosDB on that node"
+                f"node {node} supports only level {level}, and its peer needs feature level"
+                f" {self.required_level}: see the manual's page on upgrades"
             )
         return None
 
