@@ -15,7 +15,7 @@ from typing import Final
 import click
 from packaging.requirements import Requirement
 
-from chronosdb.client.worker.decoding import LOWEST_PYDANTIC
+from chronosdb.common.values.decoding import LOWEST_PYDANTIC
 from tests.tidy.repository import ROOT, pyproject
 
 #: By extra. "core" stands for the required libraries. No extra installs pydantic.

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from chronosdb.common.pydantic_values import dump_pydantic, is_pydantic_type
+from chronosdb.common.values.pydantic_values import dump_pydantic, is_pydantic_type
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, check_payload
 from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES

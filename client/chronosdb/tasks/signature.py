@@ -8,9 +8,9 @@ import msgspec
 
 from chronosdb.client import Client, Delivery, InvalidArgument
 from chronosdb.client.sync import SyncClient, SyncDelivery
-from chronosdb.client.worker.decoding import Decode, decoder
 from chronosdb.client.worker.signature import resolved_signature
 from chronosdb.common.json_payload import payload_of
+from chronosdb.common.values.decoding import Decode, decoder
 
 #: What a decoder raises for a value of the wrong type.
 UNFIT: Final = ValueError, msgspec.DecodeError, RecursionError

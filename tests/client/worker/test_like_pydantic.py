@@ -16,8 +16,8 @@ from pydantic import AfterValidator, AliasChoices, BeforeValidator, Field
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
-from chronosdb.client.worker.decoding import decoder
 from chronosdb.common.json_payload import payload_of
+from chronosdb.common.values.decoding import decoder
 from tests.support.soak import soak_after
 
 #: Each type with JSON values, of which the last is invalid.

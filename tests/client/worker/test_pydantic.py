@@ -13,8 +13,8 @@ from pydantic import BaseModel, Field, PositiveInt
 from typing_extensions import TypedDict
 
 from chronosdb.client import InvalidArgument, Worker
-from chronosdb.client.worker.decoding import decoder
 from chronosdb.common.json_payload import payload_of
+from chronosdb.common.values.decoding import decoder
 
 
 class Paid(BaseModel):

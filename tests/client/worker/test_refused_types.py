@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from chronosdb.client.worker.decoding import decoder
+from chronosdb.common.values.decoding import decoder
 from chronosdb.tasks import Tasks
 
 type Json = int | list[Json]

@@ -16,8 +16,8 @@ import pytest
 import typing_extensions
 from annotated_types import MinLen
 
-from chronosdb.client.worker.decoding import decoder
 from chronosdb.common.json_payload import payload_of
+from chronosdb.common.values.decoding import decoder
 from tests.support.soak import soak_after
 
 

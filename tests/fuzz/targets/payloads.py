@@ -7,8 +7,8 @@ from typing import Annotated, Final
 import msgspec
 import pydantic
 
-from chronosdb.client.worker.decoding import decoder
 from chronosdb.common.json_payload import payload_of
+from chronosdb.common.values.decoding import decoder
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.task_identity import Identity, is_schedule, task_headers
 from tests.fuzz.plain import mutate_json

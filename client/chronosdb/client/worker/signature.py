@@ -12,7 +12,7 @@ from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.sync import SyncClient, SyncDelivery
-from chronosdb.client.worker.decoding import Decode, decoder
+from chronosdb.common.values.decoding import Decode, decoder
 from chronosdb.wire.event import Event
 
 #: Computes a value from an event and the client, which are both async or both blocking.

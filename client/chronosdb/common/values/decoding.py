@@ -12,20 +12,20 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from chronosdb.client.worker.constraints import Constraints
-from chronosdb.client.worker.core_schemas import adapted_validator
-from chronosdb.client.worker.type_parts import (
+from chronosdb.common.values.constraints import Constraints
+from chronosdb.common.values.core_schemas import adapted_validator
+from chronosdb.common.values.pydantic_values import (
+    by_name,
+    cached_adapter,
+    is_pydantic_type,
+    pydantic_adapter,
+)
+from chronosdb.common.values.type_parts import (
     is_model,
     needs_pydantic,
     other_encodings,
     parts_of,
     shadowed_fields,
-)
-from chronosdb.common.pydantic_values import (
-    by_name,
-    cached_adapter,
-    is_pydantic_type,
-    pydantic_adapter,
 )
 
 Decode: TypeAlias = Callable[[bytes], object]

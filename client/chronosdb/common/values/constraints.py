@@ -13,8 +13,9 @@ from typing import Annotated, Any, TypeAlias, TypeVar, get_args, get_origin, get
 import msgspec
 from typing_extensions import NotRequired, ReadOnly, Required, is_typeddict  # noqa: UP035
 
-from chronosdb.client.worker.core_schemas import adapted_validator
-from chronosdb.client.worker.type_parts import (
+from chronosdb.common.values.core_schemas import adapted_validator
+from chronosdb.common.values.pydantic_values import pydantic_adapter
+from chronosdb.common.values.type_parts import (
     aliased,
     has_fields,
     has_own_config,
@@ -24,7 +25,6 @@ from chronosdb.client.worker.type_parts import (
     needs_pydantic,
     parts_of,
 )
-from chronosdb.common.pydantic_values import pydantic_adapter
 
 #: Validates a value and returns it, as changed by any validators. Raises ValueError.
 Check: TypeAlias = Callable[[Any], Any]

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from chronosdb.common.pydantic_values import is_pydantic_type, pydantic_adapter
+from chronosdb.common.values.pydantic_values import is_pydantic_type, pydantic_adapter
 
 Schema: TypeAlias = dict[str, Any]
 #: Decodes the text of a bytes field, or raises ValueError.

@@ -9,7 +9,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 import msgspec
 from typing_extensions import is_typeddict
 
-from chronosdb.common.pydantic_values import is_pydantic_type
+from chronosdb.common.values.pydantic_values import is_pydantic_type
 
 
 def parts_of(kind: Any) -> list[Any]:
