@@ -69,7 +69,7 @@ async def test_arguments_and_results_keep_their_types(jobs, db, kind, value, is_
         ((), TypeError, "missing a required argument: 'number'"),
         ((1, 2), TypeError, "too many"),
         (("1",), InvalidArgument, "'number' does not fit: Expected `int`"),
-        ((object(),), InvalidArgument, "cannot be encoded"),
+        ((object(),), InvalidArgument, "type object is unsupported"),
     ],
 )
 async def test_a_wrong_argument_fails_at_the_sender(jobs, db, double, *, arguments, error, text):
@@ -150,7 +150,7 @@ async def test_text_and_bytes_are_not_taken_for_each_other(jobs, db, text, data)
     async def store(text: str, data: bytes): ...
 
     async with jobs.running(db):
-        with pytest.raises(InvalidArgument, match="must be"):
+        with pytest.raises(InvalidArgument, match="would arrive as"):
             await store.send(text, data)
 
 

@@ -1,13 +1,16 @@
 """JSON payloads: the `json=` argument of publishing methods, `event.json()`, and results."""
 
-import datetime as dt
 import json as stdlib_json
-from functools import partial
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import GenericAlias
 from typing import Any, Final
 
 import msgspec
 
-from chronosdb.common.values.pydantic_values import dump_pydantic, is_pydantic_type
+from chronosdb.common.values.codec import own_codec, with_remedy, write_value
+from chronosdb.common.values.plain import write_data
+from chronosdb.common.values.type_parts import is_model
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, check_payload
 from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
@@ -15,30 +18,14 @@ from chronosdb.wire.text import quoted
 
 #: The default of `json=`. None cannot be the default, because it is the JSON value null.
 NO_JSON: Final[object] = msgspec.UNSET
-
-
-def _dump_other(value: object) -> object:
-    """Convert a value of a type that msgspec does not know, which includes subclasses of times."""
-    if is_pydantic_type(type(value)):
-        return dump_pydantic(value)
-    if isinstance(value, dt.timedelta):
-        return dt.timedelta(seconds=value.total_seconds())
-    if isinstance(value, dt.date | dt.time):
-        if value != value:  # noqa: PLR0124 - true of pandas.NaT
-            raise ValueError(f"{value} is a missing value; use None")
-        return value.isoformat().replace("+00:00", "Z")
-    return dump_pydantic(value)
-
-
-# msgspec's own encoder would silently turn NaN into null. Sets are sorted, so that another process
-# that publishes the same value produces a duplicate and not a conflict.
-_encode: Final = stdlib_json.JSONEncoder(
-    ensure_ascii=False,
-    allow_nan=False,
-    separators=(",", ":"),
-    default=partial(msgspec.to_builtins, order="deterministic", enc_hook=_dump_other),
-).encode
 _skip_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+@dataclass(frozen=True, slots=True)
+class Encoded:
+    """A result that its task's codec has written already."""
+
+    text: str
 
 
 def payload_of(payload: Data | None, json: object) -> bytes:
@@ -50,7 +37,16 @@ def payload_of(payload: Data | None, json: object) -> bytes:
     """
     if (payload is None) == (json is NO_JSON):
         raise TypeError("give either a payload or json=")
-    return check_payload(_json_text("json=", json) if payload is None else payload)
+    return check_payload(_json_text("json=", json, _write_payload) if payload is None else payload)
+
+
+def _write_payload(value: Any) -> str:
+    if is_model(type(value)):
+        return own_codec(type(value)).encode(value).decode()
+    classes = set(map(type, value)) if type(value) is list else set()
+    if len(classes) == 1 and is_model(cls := classes.pop()):  # One call of pydantic is faster.
+        return own_codec(GenericAlias(list, cls)).encode(value).decode()
+    return write_value(value)
 
 
 def result_json(value: object) -> str:
@@ -64,7 +60,7 @@ def progress_json(value: object) -> str:
 
 
 def _bounded(what: str, value: object, most_bytes: int) -> str:
-    text = _json_text(what, value)
+    text = value.text if type(value) is Encoded else _json_text(what, value, write_data)
     _check_size(what, text, most_bytes)
     return text
 
@@ -91,16 +87,11 @@ def _check_size(what: str, text: str, most_bytes: int) -> None:
         )
 
 
-def _json_text(what: str, value: object) -> str:
+def _json_text(what: str, value: object, write: Callable[[object], str]) -> str:
     try:
-        return _encode(value)
-    except UnicodeDecodeError as error:
-        raise InvalidArgument(
-            f"{what} cannot be encoded: a pydantic model has bytes that are not UTF-8 ({error});"
-            " set ser_json_bytes and val_json_bytes to 'base64' in its config"
-        ) from None
+        return write(value)
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidArgument(f"{what} cannot be encoded: {error}") from None
+        raise InvalidArgument(f"{what} cannot be encoded: {with_remedy(str(error))}") from None
 
 
 def decode_json(payload: bytes, message_id: str) -> Any:

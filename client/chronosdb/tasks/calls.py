@@ -10,11 +10,13 @@ from chronosdb.client import Delivery, Reject, RetryLater, Transaction
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.client.worker.signature import is_async
-from chronosdb.common.json_payload import progress_json, result_json
+from chronosdb.common.json_payload import progress_json
+from chronosdb.common.values.codec import UNFIT
+from chronosdb.common.values.unknown import UnknownField
 from chronosdb.tasks.options import GROUP
-from chronosdb.tasks.signature import UNFIT, Signature, UnknownArgument
+from chronosdb.tasks.signature import Signature
 
-#: A job with an unknown argument waits for a newer worker for this many attempts, about an hour.
+#: A job with an unknown argument or field waits for a newer worker for this many attempts, about an hour.
 _PATIENT_ATTEMPTS: Final = 90
 _LONGEST_PAUSE_S: Final = 60
 
@@ -94,7 +96,7 @@ def hook_handler(function: Callable[..., Any], signature: Signature) -> Callable
 
 
 def _refusal(event: Delivery, error: Exception) -> Exception:
-    if isinstance(error, UnknownArgument) and event.attempt < _PATIENT_ATTEMPTS:
+    if isinstance(error, UnknownField) and event.attempt < _PATIENT_ATTEMPTS:
         pause_s = min(event.attempt, _LONGEST_PAUSE_S)
         return RetryLater(pause_s, f"waiting for a newer worker: {error}", counts=False)
     return Reject(f"cannot decode the arguments: {error}")
@@ -140,7 +142,7 @@ def _end(call: list[Any], value: object, returns: Signature | None) -> bool:
         return False
     try:
         if returns is not None:
-            returns.result(result_json(value))
+            value = returns.storable(value)
             if begun:
                 begun[1].set_result(value)
             elif value is not None:

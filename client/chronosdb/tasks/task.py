@@ -76,7 +76,7 @@ class Sender[**P, R]:
         """
         payload = self.signature.encode(args, kwargs)
         options = self._arguments
-        is_own: Callable[[Story], bool] = partial(_has_payload, payload)
+        is_own: Callable[[Story], bool] = partial(_has_payload, self.signature, payload)
         if options.get("replace") or options.get("if_pending"):
             # Until the job arrives, its id names an earlier one.
             seams = self._links.seams()
@@ -99,6 +99,11 @@ class Sender[**P, R]:
         except NotFound:
             await create_topic(link.db, self.declaration)
             sent = await link.db.publish(self.topic, payload, **self._arguments)
+        except Conflict:
+            if (stored := await self._stored_spelling(payload, link)) is None:
+                raise
+            # The node compares bytes, and still judges the key, the headers and the time.
+            sent = await link.db.publish(self.topic, stored, **self._arguments)
         except AuthError as error:
             if not str(error.details.get("needs")).startswith("describe:"):
                 raise
@@ -108,6 +113,18 @@ class Sender[**P, R]:
         return Job(
             self._links, self.signature, *named, sent.duplicate, (sent.partition, sent.offset)
         )
+
+    async def _stored_spelling(self, payload: bytes, link: Link) -> bytes | None:
+        """Return the payload of the job that has the id, if it spells the same call differently."""
+        if (name := self._options.get("message_id")) is None:
+            return None
+        try:
+            stored = await link.db.get(self.topic, name, key=self._options.get("key"))
+        except AuthError:
+            return None
+        if stored is None or stored.payload == payload:
+            return None
+        return stored.payload if self.signature.is_same_call(payload, stored.payload) else None
 
 
 class Task(Sender[P, R], Generic[P, R, C]):
@@ -135,9 +152,9 @@ class Task(Sender[P, R], Generic[P, R, C]):
         return function
 
 
-def _has_payload(payload: bytes, story: Story) -> bool:
+def _has_payload(signature: Signature, payload: bytes, story: Story) -> bool:
     """Raise Conflict, as `send` would have, if another job has the id."""
-    if story.event.payload != payload:
+    if not signature.is_same_call(payload, story.event.payload):
         name = story.event.message_id
         raise Conflict(
             f"the job was not stored, because one with other arguments has the id {name!r}"

@@ -84,3 +84,5 @@ MAX_TIME_MS: Final = 2**62
 #: The longest time for which a split may hold a topic's deliveries, and the default.
 MAX_SPLIT_PAUSE_MS: Final = 24 * 3600 * 1000
 DEFAULT_SPLIT_PAUSE_MS: Final = 60_000
+#: How deeply the containers and classes of a task's argument or result may be nested.
+MAX_VALUE_DEPTH: Final = 100

@@ -1,4 +1,4 @@
-"""A handler that would get a wrong value is warned of, and one that cannot go on joins again."""
+"""A handler that would get a wrong value is not called, and one that cannot go on joins again."""
 
 import threading
 from dataclasses import dataclass
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 import trio
 
-from chronosdb.client import AuthError, Client, Delivery, Event, InvalidArgument, Worker
+from chronosdb.client import AuthError, Client, Delivery, InvalidArgument, Worker
 from tests.client.worker.support import worker_of
 from tests.support.secured import secured_broker, token_of
 
@@ -25,35 +25,63 @@ async def event_and_default(event: Delivery, days: int = 30): ...
 
 
 @pytest.mark.parametrize(
-    ("function", "warning"),
+    ("function", "text"),
     [
-        (two_texts, "each of to, subject gets the whole payload"),
-        (text_and_number, "each of to, days gets the whole payload"),
+        (two_texts, "each of to, subject would get the whole payload"),
+        (text_and_number, "each of to, days would get the whole payload"),
         (only_a_default, "days has a default"),
-        (model_and_raw, None),
-        (model_and_default, None),
-        (event_and_default, None),
     ],
 )
-def test_a_parameter_without_its_own_value_is_warned_of(caplog, function, warning):
-    worker_of(function)
-    assert [warning in one for one in caplog.messages] == [True] * bool(warning)
+def test_a_parameter_without_its_own_value_is_refused(function, text):
+    with pytest.raises(TypeError, match=text):
+        worker_of(function)
+
+
+@pytest.mark.parametrize("function", [model_and_raw, model_and_default, event_and_default])
+async def test_a_raw_payload_or_a_default_may_stand_beside_the_payload(db, function):
+    await db.publish("t", json=Mail("ann"))
+    await worker_of(function).run(db, max_events=1, signals=False)
+    assert (await db.group("t", "g")).lag == 0
+    assert [one async for one in db.dlq.list("t")] == []
 
 
 @pytest.mark.parametrize(
-    ("payload", "warnings"),
-    [('"ann"', 1), ('{"to": "ann"}', 1), ("ann", 0), ('"Yes," said "Ann"', 0), ('{"a": 1}', 0)],
+    ("payload", "is_refused"),
+    [
+        ('"ann"', True),
+        ('{"to": "ann"}', True),
+        ("ann", False),
+        ('"Yes," said "Ann"', False),
+        ('{"a": "to"}', False),
+    ],
 )
-async def test_json_in_a_text_parameter_is_warned_of_once(db, caplog, payload, warnings):
+async def test_json_that_holds_a_text_parameters_value_is_a_dead_letter(db, payload, is_refused):
     got = []
 
     async def send(to: str):
         got.append(to)
 
-    await db.publish_many("t", [Event(payload=payload.encode())] * 2)
-    await worker_of(send).run(db, max_events=2, signals=False)
-    assert got == [payload] * 2
-    assert caplog.text.count("gets the payload's text") == warnings
+    await db.publish("t", payload)
+    async with worker_of(send).running(db):
+        await trio.sleep(1)
+    assert got == [payload] * (not is_refused)
+    assert ["it is JSON" in one.reason async for one in db.dlq.list("t")] == [True] * is_refused
+
+
+async def test_a_json_string_and_the_text_beside_a_model_arrive(db):
+    got = []
+
+    async def optional(to: str | None):
+        got.append(to)
+
+    async def both(mail: Mail, to: str):
+        got.append((mail, to))
+
+    await db.publish("t", json="ann")
+    await worker_of(optional).run(db, max_events=1, signals=False)
+    await db.publish("t", json=Mail("ann"))
+    await worker_of(both).run(db, max_events=1, signals=False)
+    assert got == ["ann", (Mail("ann"), '{"to":"ann"}')]
 
 
 async def test_three_errors_name_their_remedies(db):

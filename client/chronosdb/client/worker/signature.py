@@ -1,7 +1,7 @@
 """The arguments of a handler, chosen by the annotations of its parameters."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
@@ -10,8 +10,8 @@ import msgspec
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject
-from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.sync import SyncClient, SyncDelivery
+from chronosdb.common.values.codec import UNFIT
 from chronosdb.common.values.decoding import Decode, decoder
 from chronosdb.wire.event import Event
 
@@ -28,8 +28,6 @@ _NOT_PAYLOADS: Final = (
     SyncClient,
 )
 _SCALARS: Final = str, int, float, bool
-#: How many payloads of a `str` parameter are parsed, at most, to see whether they are JSON.
-_TEXT_CHECKS: Final = 100
 _decode_json: Final = msgspec.json.Decoder(str | dict[str, msgspec.Raw]).decode
 
 
@@ -63,6 +61,7 @@ def bind(function: Callable[..., object], name: str) -> Source:
         TypeError: the handler is a generator, or one of its parameters cannot be supplied.
     """
     parameters = resolved_signature(function, name).parameters.values()
+    served = _payload_parameters(list(parameters), name)
     positional: list[Source] = []
     named: dict[str, Source] = {}
     for parameter in parameters:
@@ -70,9 +69,8 @@ def bind(function: Callable[..., object], name: str) -> Source:
             parameter.VAR_POSITIONAL,
             parameter.VAR_KEYWORD,
         }:
-            source = _source(
-                parameter, f"parameter {parameter.name!r} of {name}", is_async(function)
-            )
+            where = f"parameter {parameter.name!r} of {name}"
+            source = _source(parameter, where, is_async(function), is_alone=len(served) == 1)
             if parameter.kind is parameter.KEYWORD_ONLY:
                 named[parameter.name] = source
             else:
@@ -82,7 +80,6 @@ def bind(function: Callable[..., object], name: str) -> Source:
             f"several parameters of {name} would receive the event:"
             " annotate the others with the type of the payload or the client"
         )
-    _warn_of_wrong_values(list(parameters), name)
     if positional == [_event] and not named:
         return lambda event, _db: function(event)
     if len(positional) == 1 and not named:
@@ -94,8 +91,12 @@ def bind(function: Callable[..., object], name: str) -> Source:
     )
 
 
-def _warn_of_wrong_values(parameters: list[inspect.Parameter], name: str) -> None:
-    """Warn of a handler that seems to expect a job's arguments, as other job libraries pass them."""
+def _payload_parameters(parameters: list[inspect.Parameter], name: str) -> list[inspect.Parameter]:
+    """Return the parameters that get the payload.
+
+    Raises:
+        TypeError: the handler expects a job's arguments, as other job libraries pass them.
+    """
     typed = [
         one
         for one in parameters
@@ -106,37 +107,37 @@ def _warn_of_wrong_values(parameters: list[inspect.Parameter], name: str) -> Non
     kinds = [one.annotation for one in served]
     # The raw payload beside the decoded one is deliberate, and so are two different models.
     if sum(kind in _SCALARS for kind in kinds) > 1 or any(kinds.count(one) > 1 for one in kinds):
-        problem = f"each of {', '.join(one.name for one in served)} gets the whole payload"
+        problem = f"each of {', '.join(one.name for one in served)} would get the whole payload"
     elif typed and all(
         one.default is not one.empty or one.annotation in (Client, SyncClient) for one in parameters
     ):
-        problem = f"{typed[0].name} has a default, so it never gets the payload"
+        problem = f"{typed[0].name} has a default, so it would never get the payload"
     else:
-        return
-    log.warning(
-        "in the handler %s, %s: take one dataclass without a default, or use chronosdb.tasks",
-        name,
-        problem,
+        return served
+    raise TypeError(
+        f"in the handler {name}, {problem}: take the event or one dataclass without a default, or"
+        " use chronosdb.tasks"
     )
 
 
-def _text_decoder(name: str, where: str) -> Decode:
-    """Return the decoder of a `str` parameter. It warns once of JSON that was meant to be decoded."""
-    checks_left = _TEXT_CHECKS
+def _text_decoder(name: str) -> Decode:
+    """Return the decoder of a handler's only `str` parameter.
+
+    It refuses JSON that holds the parameter's value. Decoding that would change a text that only
+    happens to be in quotes.
+    """
+    key = name.encode()
 
     def decode(payload: bytes) -> str:
-        nonlocal checks_left
-        if checks_left and payload.startswith((b'"', b"{")):
-            checks_left -= 1
-            with suppress(msgspec.DecodeError, ValueError, RecursionError):
+        value: Container[str] = ()
+        if payload.startswith(b'"') or (payload.startswith(b"{") and key in payload):
+            with suppress(*UNFIT):
                 value = _decode_json(payload)
-                if isinstance(value, str) or name in value:
-                    checks_left = 0
-                    log.warning(
-                        "%s gets the payload's text, with the quotes and braces of its JSON: publish"
-                        " plain text, take a dataclass, or use chronosdb.tasks",
-                        where,
-                    )
+        if isinstance(value, str) or name in value:
+            raise ValueError(
+                f"it is JSON, and {name} would get its quotes and braces: publish plain text, or"
+                " take `str | None` for a JSON string, a dataclass for an object, or bytes"
+            )
         return payload.decode()
 
     return decode
@@ -146,7 +147,9 @@ def _event(event: object, _db: object) -> object:
     return event
 
 
-def _source(parameter: inspect.Parameter, where: str, asynchronous: bool) -> Source:
+def _source(
+    parameter: inspect.Parameter, where: str, asynchronous: bool, *, is_alone: bool
+) -> Source:
     """Return the function that supplies one parameter: the event, the client or the payload.
 
     A payload that cannot be decoded raises `Reject`, because a retry would fail in the same way.
@@ -162,13 +165,13 @@ def _source(parameter: inspect.Parameter, where: str, asynchronous: bool) -> Sou
             f"{where} cannot be a {kind.__name__}: `{'async def' if asynchronous else 'def'}`"
             f" handlers receive a {delivery.__name__} and a {client.__name__}"
         )
-    decode = _text_decoder(parameter.name, where) if kind is str else decoder(kind, where)
+    decode = _text_decoder(parameter.name) if kind is str and is_alone else decoder(kind, where)
     label = kind.__name__ if isinstance(kind, type) else str(kind)
 
     def payload(event: Delivery, _db: object) -> object:
         try:
             return decode(event.payload)
-        except (ValueError, msgspec.DecodeError, RecursionError) as error:
+        except UNFIT as error:
             raise Reject(f"cannot decode the payload as {label}: {error}") from None
 
     return payload

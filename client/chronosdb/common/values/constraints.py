@@ -15,6 +15,8 @@ from typing_extensions import NotRequired, ReadOnly, Required, is_typeddict  # n
 
 from chronosdb.common.values.core_schemas import adapted_validator
 from chronosdb.common.values.pydantic_values import pydantic_adapter
+from chronosdb.common.values.reasons import reason
+from chronosdb.common.values.records import field_names
 from chronosdb.common.values.type_parts import (
     aliased,
     has_fields,
@@ -102,7 +104,7 @@ class Constraints:
         checks = [self.check_of(one) for one in args if one is not ...]
         if isinstance(origin, type) and issubclass(origin, Mapping):
             key, item = checks
-            return lambda value: {key(k): _at(k, item, v) for k, v in value.items()}
+            return lambda value: {key(k): _at("*", item, v) for k, v in value.items()}
         if len(checks) == 1:
             return lambda value: type(value)(_at(n, checks[0], v) for n, v in enumerate(value))
         return lambda value: tuple(map(_at, range(len(checks)), checks, value))
@@ -155,7 +157,9 @@ class Constraints:
         cls = get_origin(kind) or kind
         hints = get_type_hints(cls, include_extras=True)
         arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(kind), strict=False))
-        defaults: dict[str, Any] = dict.fromkeys(hints if is_typeddict(cls) else _field_names(cls))
+        defaults: dict[str, Any] = dict.fromkeys(
+            hints if is_typeddict(cls) else field_names(cls) or ()
+        )
         if dataclasses.is_dataclass(cls):
             defaults = {field.name: field.default for field in dataclasses.fields(cls)}
         checks: dict[str, Callable[[Any], Any]] = {}
@@ -187,7 +191,7 @@ def _at(place: object, check: Check, value: Any) -> Any:
     try:
         return check(value)
     except ValueError as error:
-        raise ValueError(f"{place}: {error}") from None
+        raise ValueError(f"{place}: {reason(error)}") from None
 
 
 def _with_default(field: Any, check: Check) -> Check:
@@ -205,13 +209,6 @@ def _with_default(field: Any, check: Check) -> Check:
         return field.get_default(call_default_factory=True)
 
     return checked
-
-
-def _field_names(cls: Any) -> list[str]:
-    """Return the field names of an attrs class, a Struct or a named tuple."""
-    if hasattr(cls, "__attrs_attrs__"):
-        return [field.name for field in cls.__attrs_attrs__]
-    return list(getattr(cls, "__struct_fields__", ()) or getattr(cls, "_fields", ()))
 
 
 def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:

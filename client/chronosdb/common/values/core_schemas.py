@@ -3,7 +3,8 @@
 Outside of models, `json=` writes bytes as base64, and fields under their names instead of their
 aliases. No pydantic setting makes a validator accept that: a class with a config of its own ignores
 its parent's, and `val_json_bytes` would decode a `Base64Bytes` twice. So we build the validator
-from a changed copy of the core schema, which is pydantic's description of a type as nested dicts.
+from a changed copy of the core schema. Inside models, `json=` writes fields under their
+serialization aliases, so those are accepted too.
 """
 
 import sys
@@ -13,14 +14,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from chronosdb.common.values.pydantic_values import is_pydantic_type, pydantic_adapter
+from chronosdb.common.values.pydantic_values import by_name, is_pydantic_type, pydantic_adapter
+from chronosdb.common.values.schema_parts import (
+    Schema,
+    fields_in,
+    is_nested,
+    read_paths,
+    schemas_in,
+)
+from chronosdb.common.values.type_parts import per_class
 
-Schema: TypeAlias = dict[str, Any]
 #: Decodes the text of a bytes field, or raises ValueError.
 Reader: TypeAlias = Callable[[str], bytes]
-
-#: The keys that hold further schemas, besides those that end in "schema".
-_NESTED: Final = frozenset({"fields", "choices", "steps"})
 
 
 def adapted_validator(kind: Any, *, has_bytes: bool) -> Any:
@@ -30,10 +35,48 @@ def adapted_validator(kind: Any, *, has_bytes: bool) -> Any:
     `bytes` is left alone.
     """
     schema = pydantic_adapter(kind).core_schema
-    adapted = _adapt(schema, (_base64,) if has_bytes else ())
+    adapted = _copy(_adapt(schema, (_base64,) if has_bytes else ()))
+    changes = [_accept_written_keys(one) for one in schemas_in(adapted)]
     config = getattr(kind, "__pydantic_config__", {})
     hiding = {"hide_input_in_errors": config.get("hide_input_in_errors", False)}
-    return sys.modules["pydantic_core"].SchemaValidator(adapted, hiding)
+    build = partial(sys.modules["pydantic_core"].SchemaValidator, adapted, hiding)
+    if any(changes):
+        # Otherwise pydantic reuses each model's own validator, as it always does before 2.13.
+        with suppress(TypeError):
+            return build(_use_prebuilt=False)
+    return build()
+
+
+@per_class
+def model_reader(model: Any) -> Callable[[bytes | str], Any]:
+    """Return the function that reads a model's JSON."""
+    return by_name(adapted_validator(model, has_bytes=False).validate_json)
+
+
+def _copy(node: Any) -> Any:
+    """Copy the dicts of a schema, which it shares with its classes."""
+    if isinstance(node, list | tuple):
+        return type(node)(map(_copy, node))
+    if not isinstance(node, dict):
+        return node
+    is_schema = isinstance(node.get("type"), str)
+    return {k: _copy(v) if is_nested(k) or not is_schema else v for k, v in node.items()}
+
+
+def _accept_written_keys(schema: Schema) -> bool:
+    """Let a class's fields read their serialization aliases, and return whether any has changed."""
+    fields = fields_in(schema)
+    read = {*fields, *(path[0] for field in fields.values() for path in read_paths(field))}
+    unread = [
+        name for name, it in fields.items() if it.get("serialization_alias", name) not in read
+    ]
+    for name in unread:
+        field = fields[name]
+        field["validation_alias"] = [
+            *(read_paths(field) or [[name]]),
+            [field["serialization_alias"]],
+        ]
+    return bool(unread)
 
 
 def _adapt(node: Any, readers: Sequence[Reader]) -> Any:
@@ -73,7 +116,7 @@ def _adapt_schema(schema: Schema, readers: Sequence[Reader]) -> Schema:
     if readers and "config" in schema:
         readers = _READERS[schema["config"].get("val_json_bytes", "base64")]
     adapted = {
-        key: _adapt(value, readers) if key in _NESTED or key.endswith("schema") else value
+        key: _adapt(value, readers) if is_nested(key) and key != "definitions" else value
         for key, value in schema.items()
     }
     if schema["type"] == "dataclass":
@@ -88,10 +131,8 @@ def _adapt_schema(schema: Schema, readers: Sequence[Reader]) -> Schema:
 
 
 def _accept_name(field: Schema, name: str) -> None:
-    """Add a field's name to its alias, which is a key, a path of keys, or a list of paths."""
-    if alias := field.get("validation_alias"):
-        path = [alias] if isinstance(alias, str) else alias
-        paths = path if isinstance(path[0], list) else [path]
+    """Add a field's name to its alias."""
+    if paths := read_paths(field):
         field["validation_alias"] = [*paths, [name]]
 
 

@@ -1,27 +1,32 @@
-"""The decoding of a payload into the type of a handler's parameter: the inverse of `json=`.
+"""The decoding of a payload into a declared type: the inverse of `json=`.
 
 pydantic decodes a type that uses any of its features, and msgspec decodes all other types. If
 pydantic cannot handle such a type, as with a Struct, msgspec decodes it and pydantic's rules are
 then applied to the result.
 """
 
+import json
 import sys
 import warnings
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Never, TypeAlias, get_args, get_origin
 
 import msgspec
+from typing_extensions import NoExtraItems
 
 from chronosdb.common.values.constraints import Constraints
-from chronosdb.common.values.core_schemas import adapted_validator
+from chronosdb.common.values.core_schemas import adapted_validator, model_reader
 from chronosdb.common.values.pydantic_values import (
     by_name,
     cached_adapter,
     is_pydantic_type,
     pydantic_adapter,
 )
+from chronosdb.common.values.records import field_of_key, pairs
+from chronosdb.common.values.schema_parts import Schema, aliases_in, schemas_of
 from chronosdb.common.values.type_parts import (
     is_model,
+    is_pydantics,
     needs_pydantic,
     other_encodings,
     parts_of,
@@ -49,9 +54,9 @@ def decoder(kind: Any, where: str) -> Decode:
         return bytes.decode
     try:
         parts = parts_of(kind)
-        if hasattr(sys.modules.get("pydantic"), "TypeAdapter") and any(map(needs_pydantic, parts)):
-            return _mixed_decoder(kind, parts, where)
-        return _msgspec_decoder(kind)
+        if _has_pydantic() and (any(map(needs_pydantic, parts)) or is_pydantics(kind)):
+            return _in_order(_mixed_decoder(kind, parts, where), schemas_for(kind))
+        return _in_order(_msgspec_decoder(kind), schemas_for(kind))
     except TypeError as error:
         reason = str(error)
     except NameError as error:
@@ -59,6 +64,38 @@ def decoder(kind: Any, where: str) -> Decode:
     except RecursionError:
         reason = "a `type` alias refers to itself; use Any, or make it a field of a pydantic model"
     raise TypeError(f"cannot decode JSON for {where}: {reason}")
+
+
+def schemas_for(kind: Any) -> list[Schema]:
+    """List pydantic's schemas of a type, or else those of the parts that pydantic decodes."""
+    if not _has_pydantic():
+        return []
+    parts = parts_of(kind)
+    with warnings.catch_warnings(action="ignore"):  # The decoder gives them.
+        whole = schemas_of(kind) if any(map(needs_pydantic, parts)) else []
+        return whole or [one for part in filter(is_model, parts) for one in schemas_of(part)]
+
+
+def _has_pydantic() -> bool:
+    return hasattr(sys.modules.get("pydantic"), "TypeAdapter")
+
+
+def _in_order(decode: Decode, schemas: list[Schema]) -> Decode:
+    """Give TypedDicts the payload's order of keys. pydantic gives them that of their class."""
+    if all(schema["type"] != "typed-dict" for schema in schemas):
+        return decode
+    aliases = aliases_in(schemas)
+
+    def ordered(payload: bytes) -> object:
+        value = decode(payload)
+        for data, part in pairs(json.loads(payload), value, aliases):
+            if type(data) is type(part) is dict and list(data) != list(part):
+                for name in [field_of_key(part, key, aliases) for key in data]:
+                    if name is not None:
+                        part[name] = part.pop(name)
+        return value
+
+    return ordered
 
 
 def _mixed_decoder(kind: Any, parts: list[Any], where: str) -> Decode:
@@ -114,6 +151,12 @@ def _pydantic_decoder(kind: Any, parts: list[Any]) -> Decode:
 def _msgspec_decoder(kind: Any) -> Decode:
     """Return a decoder that uses msgspec. Raise TypeError if it cannot handle `kind`."""
     decode = msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
+    for part in parts_of(kind):
+        extra: Any = getattr(part, "__extra_items__", NoExtraItems)
+        if extra is not NoExtraItems and extra is not Never:
+            raise TypeError(f"the extra items of {part.__name__} would be lost; use a dict field")
+        if get_origin(part) is dict and get_args(part)[:1] == (bool,):
+            raise TypeError("a bool cannot be a key; use a list of pairs")
     # msgspec builds a decoder for any class, and would fail only later, for every event.
     for cls in _custom_classes(msgspec.inspect.type_info(kind), set()):
         if not (cls is object or is_model(cls) or is_pydantic_type(cls)):
@@ -144,5 +187,5 @@ def _decode_custom(kind: Any, value: object) -> object:
         return value
     encoded = msgspec.json.encode(value)
     if is_model(kind):
-        return kind.model_validate_json(encoded)
+        return model_reader(kind)(encoded)
     return cached_adapter(kind).validate_json(encoded)

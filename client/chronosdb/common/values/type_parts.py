@@ -1,15 +1,24 @@
-"""Takes the type of a handler's parameter apart, to see which library knows each part."""
+"""Takes a declared type apart, to see which library knows each part."""
 
 import dataclasses
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from types import UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 from typing_extensions import is_typeddict
 
 from chronosdb.common.values.pydantic_values import is_pydantic_type
+
+_CONTAINERS: Final = list, dict, set, frozenset, tuple
+
+
+def per_class[T](function: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Cache a function of a class."""
+    return lru_cache(maxsize=1024)(function)
 
 
 def parts_of(kind: Any) -> list[Any]:
@@ -27,13 +36,44 @@ def parts_of(kind: Any) -> list[Any]:
     return list(found.values())
 
 
+def deep_parts(kind: Any) -> list[Any]:
+    """List what `parts_of` lists, and the parts of the fields of models too."""
+    found = {}
+    todo = parts_of(kind)
+    while todo:
+        part = todo.pop()
+        if id(part) not in found:
+            found[id(part)] = part
+            for field in part.model_fields.values() if is_model(part) else ():
+                todo += parts_of(field.annotation)
+    return list(found.values())
+
+
+def is_pydantics(kind: Any) -> bool:
+    """Tell whether pydantic both writes and reads a type.
+
+    It writes no class with fields, no bytes and no `Any` outside a model, because `json=` gives
+    those another form.
+    """
+    parts = parts_of(kind)
+    is_used = any(is_model(part) or needs_pydantic(part) for part in parts)
+    others = Any, object, bytes, bytearray, memoryview
+    return (
+        is_used
+        and hasattr(sys.modules.get("pydantic"), "TypeAdapter")
+        and not any(has_fields(part) or isinstance(part, msgspec.Meta) for part in parts)
+        and not any(part is other for part in parts for other in others)
+    )
+
+
 def _children(kind: Any) -> list[Any]:
     """Return the parts that `kind` contains directly; see `parts_of`."""
     if (origin := get_origin(kind)) is not None:
-        return [] if origin is Literal else [origin, *get_args(kind)]
+        args = [] if origin is Literal else list(get_args(kind))
+        return args if args and origin in _CONTAINERS else [origin, *args]
     if not isinstance(kind, type):
         return [aliased(kind)]
-    children: list[Any] = []
+    children: list[Any] = [Any] if kind in _CONTAINERS else []
     if dataclasses.is_dataclass(kind):
         children += [field.default for field in dataclasses.fields(kind)]
     if has_fields(kind):
@@ -66,7 +106,7 @@ def is_union(kind: Any) -> bool:
 
 def is_model(kind: object) -> bool:
     """Tell whether `kind` is a pydantic model, which encodes and checks all of its own fields."""
-    return hasattr(kind, "model_validate_json")
+    return isinstance(kind, type) and hasattr(kind, "model_validate_json")
 
 
 def is_constraint(part: object) -> bool:
