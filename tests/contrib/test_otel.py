@@ -1,5 +1,7 @@
 """Tracing against a real node, judged by the spans that the OpenTelemetry SDK exports."""
 
+import asyncio
+
 import pytest
 import trio
 from opentelemetry import baggage, context, propagate
@@ -9,7 +11,16 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from chronosdb.client import Client, Conflict, Event, NotFound, Worker, prepare_event, sync
+from chronosdb.client import (
+    Client,
+    Conflict,
+    Event,
+    NotFound,
+    RetryLater,
+    Worker,
+    prepare_event,
+    sync,
+)
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.otel import instrument, uninstrument
 from tests.process.harness import NodeProcess
@@ -171,6 +182,34 @@ async def test_failures_are_recorded(traces, db):
     assert {span.status.status_code for span in spans} == {StatusCode.ERROR}
     kinds = [span.attributes["error.type"] for span in spans]
     assert kinds == ["chronosdb.wire.errors.NotFound", "KeyError", "TimeoutError"]
+
+
+@pytest.mark.parametrize(
+    ("error", "status"),
+    [
+        (RetryLater(60), StatusCode.UNSET),
+        (SystemExit(), StatusCode.ERROR),
+        (asyncio.CancelledError(), StatusCode.ERROR),
+    ],
+)
+async def test_a_span_has_the_workers_verdict(traces, db, error, status):
+    async def fail(_event):
+        raise error
+
+    await db.publish("orders", b"")
+    await handle(db, fail)
+    assert {span.status.status_code for span in traces.named("process orders")} == {status}
+
+
+async def test_a_call_that_a_shutdown_interrupts_is_no_error(traces, db):
+    async def hang(_event):
+        await trio.sleep_forever()
+
+    await db.publish("orders", b"")
+    await handle(db, hang)
+    assert [span.status.status_code for span in traces.named("process orders")] == [
+        StatusCode.UNSET
+    ]
 
 
 @pytest.mark.parametrize("meta", [{"traceparent": 7}, {"traceparent": "x"}, {"a": "x" * 65_500}])

@@ -29,19 +29,20 @@ def act_for(customer):
     sentry_sdk.set_tag(customer, "yes")
 """
 _HANDLERS = """
-import anyio, time
+import anyio, asyncio, time
 from chronosdb.client import Reject, RetryLater, Worker
 
 worker = Worker()
 ERRORS = {"a": KeyError, "b": SystemExit, "c": Reject, "later": lambda _: RetryLater(600)}
+ERRORS["d"] = asyncio.CancelledError
 
-@worker.handler(TOPIC, group="async", concurrency=5, timeout=3)
+@worker.handler(TOPIC, group="async", concurrency=6, timeout=3)
 async def awaiting(customer: str):
     act_for(customer)
     await anyio.sleep(600 if customer == "slow" else 0.3)
     raise ERRORS[customer](customer)
 
-@worker.handler(TOPIC, group="def", concurrency=5, timeout=3)
+@worker.handler(TOPIC, group="def", concurrency=6, timeout=3)
 def blocking(customer: str):
     act_for(customer)
     time.sleep(600 if customer == "slow" else 0.3)
@@ -90,14 +91,20 @@ def reports(directory):
 @with_and_without_logged_errors
 @pytest.mark.parametrize("loop", ["asyncio", "trio"])
 async def test_a_worker_reports_each_failure_once(server, name, tmp_path, level, loop):
-    errors = {"a": "KeyError", "b": "SystemExit", "c": "Reject", "slow": "TimeoutError"}
+    errors = {
+        "a": "KeyError",
+        "b": "SystemExit",
+        "c": "Reject",
+        "d": "CancelledError",
+        "slow": "TimeoutError",
+    }
     (tmp_path / "app.py").write_text(recipe(level) + _HANDLERS.replace("TOPIC", repr(name)))
     with sync.connect(server) as db:
         db.create_topic(name, max_attempts=1)
         for customer in (*errors, "later"):
             db.publish(name, customer)
     with Program(tmp_path, server, "chronos", "worker", "app:worker", "--backend", loop) as worker:
-        await worker.prints("attempt 1 failed", 6)
+        await worker.prints("attempt 1 failed", 8)
         await worker.stop()
     assert reports(tmp_path) == [
         (handler, customer, [customer], error)

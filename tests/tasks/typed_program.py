@@ -3,6 +3,10 @@
 from dataclasses import dataclass
 from typing import assert_type
 
+from psycopg import AsyncConnection
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
 from chronosdb.tasks import Job, Status, Tasks, progress, transaction
 
 jobs = Tasks("shop")
@@ -39,6 +43,13 @@ def unfit_hook(order: int) -> None:
 pay.on_failure(unfit_hook)  # wrong
 jobs.task(max_attempts="6")  # wrong
 jobs.task(retries=6)  # wrong
+
+
+async def in_sql(blocking: Session, session: AsyncSession, raw: AsyncConnection) -> None:
+    assert_type(pay.send_in(blocking, "a"), Job[Receipt])
+    assert_type(await pay.send_in(session, "a"), Job[Receipt])
+    assert_type(await pay.send_in(raw, "a"), Job[Receipt])
+    pay.send_in(session, "a")  # wrong
 
 
 async def main() -> None:

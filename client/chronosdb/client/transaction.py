@@ -246,6 +246,10 @@ class TransactionBlock:
         self._begun = True
         return self._transaction
 
+    def close(self) -> None:
+        """Refuse any further effect. May be called from any thread."""
+        self._effects.ended = True
+
     async def __aenter__(self) -> Transaction:
         return self.begin()
 
@@ -256,7 +260,7 @@ class TransactionBlock:
         traceback: TracebackType | None,
     ) -> None:
         transaction = self._transaction
-        self._effects.ended = True
+        self.close()
         if error is not None:
             if self._abort is not None:
                 await self._abort(error)

@@ -6,7 +6,7 @@ from typing import Final
 
 import sentry_sdk
 
-from chronosdb.client import Job, RetryLater, add_worker_middleware
+from chronosdb.client import Job, add_worker_middleware
 
 __all__ = ["instrument", "uninstrument"]
 
@@ -46,13 +46,7 @@ async def _in_own_scope(job: Job, call_next: Callable[[], Awaitable[object]]) ->
         scope.set_tag("chronosdb.message_id", job.event.message_id)
         try:
             return await call_next()
-        except (Exception, SystemExit) as error:
-            if not _asks_for_retry(error):
-                sentry_sdk.capture_exception(error)
+        except BaseException as error:
+            if (failure := job.failure(error)) is not None:
+                sentry_sdk.capture_exception(failure)
             raise
-
-
-def _asks_for_retry(error: BaseException) -> bool:
-    while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
-        [error] = error.exceptions
-    return isinstance(error, RetryLater)

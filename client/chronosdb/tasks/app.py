@@ -88,7 +88,7 @@ class Tasks:
     @property
     def db(self) -> Client:
         """The client of `running`, or of the worker."""
-        return self._links.current().db
+        return self._links.current(on_any_loop=True).db
 
     @property
     def db_sync(self) -> sync.SyncClient:

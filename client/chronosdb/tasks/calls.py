@@ -8,7 +8,9 @@ from typing import Any, Final
 
 from chronosdb.client import Delivery, Reject, RetryLater, Transaction
 from chronosdb.client.runtime.log import worker_log as log
+from chronosdb.client.runtime.threads import new_lock
 from chronosdb.client.sync import SyncDelivery
+from chronosdb.client.transaction import TransactionBlock
 from chronosdb.client.worker.signature import is_async
 from chronosdb.common.json_payload import progress_json
 from chronosdb.common.values.codec import UNFIT
@@ -20,9 +22,56 @@ from chronosdb.tasks.signature import Signature
 _PATIENT_ATTEMPTS: Final = 90
 _LONGEST_PAUSE_S: Final = 60
 
-#: A worker gives each call its own context. The list holds the event, and then its open
-#: transaction's block and value, so that a task's own threads and subtasks share them.
-_call: Final = ContextVar[list[Any]]("chronosdb.tasks.call")
+
+class _Call:
+    """A running job, as its function sees it. Its threads and subtasks share it."""
+
+    __slots__ = ("_lock", "block", "event", "is_open", "transaction")
+
+    def __init__(self, event: Delivery | SyncDelivery) -> None:
+        self.event = event
+        self.is_open = True
+        #: The block of the job's transaction, which is async or blocking like the event.
+        self.block: Any = None
+        self.transaction: Transaction | None = None
+        self._lock = new_lock()
+
+    def begin(self) -> Transaction:
+        """Return the job's transaction, and begin it if need be."""
+        with self._lock:
+            if not self.is_open:
+                raise RuntimeError(
+                    "the job's task has returned, so transaction() would commit nothing: wait for"
+                    " this code before the task returns, or use send"
+                )
+            if self.transaction is None:
+                block = self.block = self.event.transaction()
+                self.transaction = (
+                    block.begin() if isinstance(block, TransactionBlock) else block.__enter__()
+                )
+            return self.transaction
+
+    def close(self) -> None:
+        """Note that the function has returned or raised."""
+        with self._lock:
+            self.is_open = False
+
+    def hand_over(self, value: object, returns: Signature | None) -> None:
+        """Make the function's return value the job's result."""
+        if returns is None or (self.event.has_seen_stop and self.transaction is None):
+            return
+        try:
+            result = returns.storable(value)
+            if self.transaction is not None:
+                self.transaction.set_result(result)
+            elif result is not None:
+                self.event.report("succeeded", result=result)
+        except ValueError as error:
+            raise Reject(f"the task has run, but {error}") from None
+
+
+#: A worker gives each call its own context.
+_call: Final = ContextVar[_Call]("chronosdb.tasks.call")
 
 
 class _Done:
@@ -33,12 +82,13 @@ class _Done:
 def progress(value: object) -> Awaitable[None]:
     """Show a small JSON value as the running job's progress. Outside a job, only check it.
 
-    This takes effect at once, so a `def` task calls it without `await`.
+    This takes effect at once, so a `def` task calls it without `await`. So does a thread that has
+    the job's context, such as one of `asyncio.to_thread`.
     """
-    if (call := _call.get(None)) is None:
+    if (call := _call.get(None)) is None or not call.is_open:
         progress_json(value)
     else:
-        call[0].progress(value)
+        call.event.progress(value)
     return _Done()
 
 
@@ -48,21 +98,19 @@ def current_event() -> Delivery | SyncDelivery:
     In a hook for final failures, this is the dead letter. Its `meta` has the job's `message_id` and
     the `reason`.
     """
-    return _current("current_event")[0]  # type: ignore[no-any-return]
+    return _current("current_event").event
 
 
 def transaction() -> Transaction:
     """Return the running job's transaction, for `Task.send_in`. It needs no `with` block.
 
-    It is committed with the job's result when the task returns, exactly once.
+    It is committed with the job's result when the task returns, exactly once. After that, this
+    function and the transaction's methods raise RuntimeError.
     """
-    if len(call := _current("transaction")) == 1:
-        block = call[0].transaction()
-        call += block, block.begin() if isinstance(call[0], Delivery) else block.__enter__()
-    return call[2]  # type: ignore[no-any-return]
+    return _current("transaction").begin()
 
 
-def _current(caller: str) -> list[Any]:
+def _current(caller: str) -> _Call:
     if (call := _call.get(None)) is None:
         raise RuntimeError(f"{caller}() needs a running job: send the task instead of calling it")
     return call
@@ -110,43 +158,35 @@ def _handler(
     async def on_loop(event: Delivery) -> None:
         if (given := arguments(event)) is None:
             return
-        _call.set(call := [event])
-        value = await function(**given)
-        if (returns or len(call) > 1) and _end(call, value, returns):
-            await call[1].__aexit__(None, None, None)
+        _call.set(call := _Call(event))
+        try:
+            try:
+                value = await function(**given)
+            finally:
+                call.close()
+            call.hand_over(value, returns)
+        finally:
+            if call.block is not None:
+                call.block.close()  # After an exception, the worker settles the event.
+        if call.block is not None:
+            await call.block.__aexit__(None, None, None)
 
     def in_thread(event: SyncDelivery) -> object:
         if (given := arguments(event)) is None:
             return None
-        _call.set(call := [event])
+        _call.set(call := _Call(event))
         with ExitStack() as stack:
             try:
                 value = function(**given)
-                if inspect.iscoroutine(value):
-                    return value  # The worker says what is wrong.
-                _end(call, value, returns)
             finally:
-                if len(call) > 1:
-                    stack.push(call[1])
+                call.close()
+                if call.block is not None:
+                    stack.push(call.block)
+            if inspect.iscoroutine(value):
+                return value  # The worker says what is wrong.
+            call.hand_over(value, returns)
         return None
 
     handler = on_loop if is_async(function) else in_thread
     handler.__name__ = getattr(function, "__name__", "task")
     return handler
-
-
-def _end(call: list[Any], value: object, returns: Signature | None) -> bool:
-    """Hand a task's return value over, and return whether a transaction is to be committed."""
-    event, *begun = call
-    if event.has_seen_stop and not begun:
-        return False
-    try:
-        if returns is not None:
-            value = returns.storable(value)
-            if begun:
-                begun[1].set_result(value)
-            elif value is not None:
-                event.report("succeeded", result=value)
-    except ValueError as error:
-        raise Reject(f"the task has run, but {error}") from None
-    return bool(begun)

@@ -1,8 +1,18 @@
 """A task: a function whose calls can be sent to workers."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial, update_wrapper
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Final,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from chronosdb.client import AuthError, Conflict, NotFound, Story, Transaction
 from chronosdb.tasks.declaring import create_topic
@@ -23,6 +33,10 @@ _CELERY_METHODS: Final = {
     "delay": "send(...), or send_sync(...) in blocking code",
     "apply_async": "using(after=...).send(...), or send_sync(...) in blocking code",
 }
+
+
+class _AsyncSession(Protocol):
+    async def commit(self) -> None: ...
 
 
 class Sender[**P, R]:
@@ -69,10 +83,17 @@ class Sender[**P, R]:
         """Do as `send`, in blocking code."""
         return self._links.block_on(partial(self._send, self.signature.encode(args, kwargs)))
 
-    def send_in(self, transaction: object, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+    @overload
+    def send_in(  # type: ignore[overload-overlap]
+        self, transaction: _AsyncSession, /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, Job[R]]: ...
+    @overload
+    def send_in(self, transaction: object, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    def send_in(self, transaction: object, /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Send a job if, and when, a transaction commits.
 
-        That is a `Transaction` of ChronosDB, or a SQL session or connection for the outbox.
+        That is a `Transaction` of ChronosDB, or a SQL session or connection for the outbox. Await
+        the call if that is an async one of SQLAlchemy or psycopg.
         """
         payload = self.signature.encode(args, kwargs)
         options = self._arguments
@@ -83,15 +104,20 @@ class Sender[**P, R]:
             options = options | {"meta": options["meta"] | {"send": seams.random_bytes(8).hex()}}
             kept_from_ms = seams.now_ms() if options.get("if_pending") else None
             is_own = partial(_is_from, options["meta"]["send"], kept_from_ms)
-        if isinstance(transaction, Transaction):
-            name = transaction.publish(self.topic, payload, **options)
-        else:
-            from chronosdb.contrib import outbox  # noqa: PLC0415 - few programs need it
-
-            name = outbox.publish(transaction, self.topic, payload, **options)
-        return Job(
-            self._links, self.signature, self.topic, name, options.get("key"), _is_own=is_own
+        job: Callable[[str], Job[R]] = partial(
+            Job, self._links, self.signature, self.topic, key=options.get("key"), _is_own=is_own
         )
+        if isinstance(transaction, Transaction):
+            return job(transaction.publish(self.topic, payload, **options))
+        from chronosdb.contrib.outbox import calls, sql  # noqa: PLC0415 - few programs need it
+
+        if not sql.is_async(transaction):
+            return job(calls.publish(transaction, self.topic, payload, **options))
+
+        async def send_in() -> Job[R]:
+            return job(await calls.publish_async(transaction, self.topic, payload, **options))
+
+        return send_in()
 
     async def _send(self, payload: bytes, link: Link) -> Job[R]:
         try:
@@ -138,6 +164,10 @@ class Task(Sender[P, R], Generic[P, R, C]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> C:
         return self.function(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        """Be pickled by name, like the function that it has replaced."""
+        return self.function.__qualname__
 
     def job(self, message_id: str, *, key: Key | None = None) -> Job[R]:
         """Return the handle of the newest job that has an id. Pass its `key` too, if it has one."""

@@ -271,7 +271,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def progress(self, value: object) -> None:
         """Show a value in the event's story while its job runs. This does not wait for the node.
 
-        The latest value is sent, at most four times a second. It is not stored on disk.
+        The latest value is sent, at most four times a second. It is not stored on disk. Any
+        thread may call this.
 
         Raises:
             InvalidArgument: the value is not JSON, or takes over 4 KiB.

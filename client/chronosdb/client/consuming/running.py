@@ -6,6 +6,7 @@ jobs outlast their subscription, but not the application's last reference to the
 
 from collections import defaultdict
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -17,7 +18,9 @@ from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
 from chronosdb.client.consuming.reports import Origin
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.runtime.log import log
+from chronosdb.client.runtime.seams import this_thread
 from chronosdb.client.runtime.signal import Signal
+from chronosdb.client.runtime.threads import anyio_scheduler
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages.reports import MAX_REPORTED
@@ -45,6 +48,8 @@ class RunningJobs:
     def __init__(self, cluster: Cluster, tasks: TaskGroup) -> None:
         self._cluster = cluster
         self._tasks = tasks
+        self._thread = this_thread()
+        self._on_loop = anyio_scheduler()
         self._jobs: WeakKeyDictionary[Chunk, _Jobs] = WeakKeyDictionary()
         #: The jobs that were acked early, and of which the nodes expect no report.
         self._unfollowed: WeakKeyDictionary[Chunk, set[int]] = WeakKeyDictionary()
@@ -67,7 +72,10 @@ class RunningJobs:
         return is_followed or event.start in self._unfollowed.get(event.chunk, ())
 
     def set_progress(self, origin: Origin, event: Slice, text: str) -> None:
-        """Have a job's progress sent soon."""
+        """Have a job's progress sent soon. Thread-safe."""
+        if this_thread() != self._thread:
+            self._on_loop(partial(self.set_progress, origin, event, text))
+            return
         jobs = self._of(origin, event.chunk)
         jobs.progress[event.start] = text
         jobs.changed.add(event.start)

@@ -88,7 +88,7 @@ def forget_async_library() -> None:
         sniffio.current_async_library_cvar.set(None)
 
 
-def call_as_asyncio(callback: Callable[[], object]) -> None:
+def _call_as_asyncio(callback: Callable[[], object]) -> None:
     """Run an event loop's callback that uses anyio. sniffio recognizes asyncio only inside a task."""
     if sniffio := sys.modules.get("sniffio"):
         sniffio.current_async_library_cvar.set("asyncio")
@@ -119,6 +119,14 @@ def loop_scheduler() -> Callable[[Callable[[], object]], None]:
         with suppress(RuntimeError):
             native(callback)
 
+    return schedule
+
+
+def anyio_scheduler() -> Callable[[Callable[[], object]], None]:
+    """Return a `loop_scheduler` for callbacks that use anyio."""
+    schedule = loop_scheduler()
+    if isinstance(current_token().native_token, asyncio.AbstractEventLoop):
+        return lambda callback: schedule(partial(_call_as_asyncio, callback))
     return schedule
 
 

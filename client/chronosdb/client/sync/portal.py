@@ -20,7 +20,7 @@ from anyio.lowlevel import current_token
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.errors import client_closed, client_forked
 from chronosdb.client.runtime.seams import this_thread
-from chronosdb.client.runtime.threads import Promise, call_as_asyncio, loop_scheduler
+from chronosdb.client.runtime.threads import Promise, anyio_scheduler, loop_scheduler
 
 
 class Call[T]:
@@ -62,6 +62,7 @@ class Portal:
     def __init__(self, tasks: TaskGroup) -> None:
         self._tasks = tasks
         self._schedule = loop_scheduler()
+        self._defer = anyio_scheduler()
         self._loop = current_token().native_token
         #: On asyncio, calls run in native tasks, which cost half as much as those of a task group.
         self._native: dict[Call[Any], asyncio.Task[None]] = {}
@@ -91,8 +92,8 @@ class Portal:
 
     def defer(self, callback: Callable[[], object]) -> None:
         """As `soon`, for a callback that uses anyio."""
-        on_asyncio = isinstance(self._loop, asyncio.AbstractEventLoop)
-        self.soon(partial(call_as_asyncio, callback) if on_asyncio else callback)
+        if not self.forked:
+            self._defer(callback)
 
     def start(self, call: Call[Any]) -> None:
         """Start `call` in a new task, or raise ConnectionLost if the portal is unusable."""

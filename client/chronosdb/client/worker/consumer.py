@@ -18,7 +18,7 @@ from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.client.worker.endings import ACTIONS, CUT_SHORT, RAISED, RETURNED, UNFINISHED
-from chronosdb.client.worker.handler import CallReport, Handler, Outcome
+from chronosdb.client.worker.handler import CallReport, Handler, Outcome, outcome_of
 from chronosdb.client.worker.handler_thread import HandlerThread
 from chronosdb.client.worker.slot import UNWIND_S, Slot
 from chronosdb.wire.errors import ChronosError
@@ -310,11 +310,4 @@ def _outcome(slot: Slot, event: Delivery) -> Outcome | None:
         return "timeout" if slot.cause == "timeout" else None
     if event.has_seen_stop:
         return "stopped"
-    match [] if slot.failure is None else list(leaf_exceptions(slot.failure)):
-        case []:
-            return "ok"
-        case [Reject()]:
-            return "reject"
-        case [RetryLater()]:
-            return "retry"
-    return "error"
+    return "ok" if slot.failure is None else outcome_of(slot.failure)

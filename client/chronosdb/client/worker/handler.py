@@ -1,11 +1,13 @@
 """A registered handler, and the middleware around its calls."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, TypeAlias
 
 from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.consuming.outcomes import Reject, RetryLater
+from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.worker.signature import Source
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.event import Time
@@ -33,6 +35,27 @@ class Handler:
     strict_concurrency: bool
 
 
+Outcome: TypeAlias = Literal["ok", "error", "timeout", "retry", "reject", "stopped"]
+#: Returns the failure that an exception of a call stands for, if any.
+Judge: TypeAlias = Callable[[BaseException], BaseException | None]
+
+
+def outcome_of(error: BaseException) -> Outcome:
+    """Classify an exception that a call has raised by itself. A task group may have wrapped it."""
+    match list(leaf_exceptions(error)):
+        case [Reject()]:
+            return "reject"
+        case [RetryLater()]:
+            return "retry"
+    return "error"
+
+
+def own_failure(error: BaseException) -> BaseException | None:
+    """Judge an exception that is not the worker's cancellation of its call."""
+    is_ctrl_c = any(isinstance(one, KeyboardInterrupt) for one in leaf_exceptions(error))
+    return None if is_ctrl_c or outcome_of(error) == "retry" else error
+
+
 @dataclass(frozen=True, slots=True)
 class Job:
     """One call of a handler, as middleware sees it."""
@@ -43,9 +66,15 @@ class Job:
     group: str
     #: The name of the handler function.
     handler: str
+    _judge: Judge = field(default=own_failure, repr=False, compare=False)
 
+    def failure(self, error: BaseException) -> BaseException | None:
+        """Return the failure that the worker sees in an exception of `call_next`.
 
-Outcome: TypeAlias = Literal["ok", "error", "timeout", "retry", "reject", "stopped"]
+        That is None for `RetryLater`, and if a stop or a shutdown has cancelled the call. Any other
+        cancellation, as of a task that the handler has awaited, is a failure.
+        """
+        return self._judge(error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +96,10 @@ Invoke: TypeAlias = Callable[[Delivery], Awaitable[object]]
 
 
 def with_middleware[T](
-    invoke: Callable[[Any], T], handler: Handler, middleware: Sequence[Middleware]
+    invoke: Callable[[Any], T],
+    handler: Handler,
+    middleware: Sequence[Middleware],
+    judge: Judge = own_failure,
 ) -> Callable[[Any], T]:
     """Return a function that calls `invoke(event)` inside `middleware`, the first outermost.
 
@@ -75,7 +107,7 @@ def with_middleware[T](
     """
 
     def wrapped(event: Any) -> Any:
-        job = Job(event, handler.topic, handler.group, handler.name)
+        job = Job(event, handler.topic, handler.group, handler.name, judge)
         call_next: Callable[[], object] = partial(invoke, event)
         for layer in reversed(middleware):
             call_next = partial(layer, job, call_next)

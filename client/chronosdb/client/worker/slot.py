@@ -20,6 +20,7 @@ from chronosdb.client.worker.handler import (
     Handler,
     Invoke,
     Middleware,
+    own_failure,
     timeout_error,
     with_middleware,
 )
@@ -54,7 +55,9 @@ class Slot:
             in_thread = [layer for layer in middleware if layer not in on_loop]
             self.thread = HandlerThread(handler, in_thread, new_bridge(), db)
             self._direct = self.thread.invoke
-        self.invoke = with_middleware(self._limited if on_loop else self._direct, handler, on_loop)
+        self.invoke = with_middleware(
+            self._limited if on_loop else self._direct, handler, on_loop, self._judge
+        )
         #: One scope encloses all of the slot's calls, because a new scope for each would cost a
         #: third as much as an empty call.
         self._scope = anyio.CancelScope()
@@ -92,6 +95,15 @@ class Slot:
         self.failure = error
         self.ending = max(self.ending, RAISED)
         return True
+
+    def _judge(self, error: BaseException) -> BaseException | None:
+        """Tell middleware what `catch` will make of an exception; see `Job.failure`."""
+        # With GeneratorExit, the event loop may be gone.
+        if isinstance(error, GeneratorExit) or not any(
+            map(self.is_cancellation, leaf_exceptions(error))
+        ):
+            return own_failure(error)
+        return self.error() if self.cause == "timeout" else None
 
     def is_cancellation(self, error: BaseException) -> bool:
         """Tell whether an exception of the running call is its cancellation by the worker."""

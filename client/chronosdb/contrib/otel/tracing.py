@@ -36,6 +36,10 @@ def uninstrument() -> None:
         _removers.pop()()
 
 
+def _unless_cancelled(error: BaseException) -> BaseException | None:
+    return error if isinstance(error, Exception) else None
+
+
 class _Tracing:
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
@@ -89,7 +93,9 @@ class _Tracing:
             _BAGGAGE.extract(headers if _has_baggage() else {}, context.Context())
         )
         try:
-            with self._span("process", job.topic, SpanKind.CONSUMER, attributes, links):
+            with self._span(
+                "process", job.topic, SpanKind.CONSUMER, attributes, links, judge=job.failure
+            ):
                 await call_next()
         finally:
             context.detach(token)
@@ -102,6 +108,8 @@ class _Tracing:
         kind: SpanKind,
         attributes: Mapping[str, str | int],
         links: Sequence[Link] = (),
+        *,
+        judge: Callable[[BaseException], BaseException | None] = _unless_cancelled,
     ) -> Iterator[Span]:
         common = {
             names.SYSTEM: "chronosdb",
@@ -110,12 +118,18 @@ class _Tracing:
             names.TOPIC: topic,
         }
         with self._tracer.start_as_current_span(
-            f"{operation} {topic}", kind=kind, attributes={**common, **attributes}, links=links
+            f"{operation} {topic}",
+            kind=kind,
+            attributes={**common, **attributes},
+            links=links,
+            record_exception=False,
+            set_status_on_exception=False,
         ) as span:
             try:
                 yield span
-            except Exception as error:
-                span.set_attribute(names.ERROR_TYPE, _type_name(error))
+            except BaseException as error:
+                if (failure := judge(error)) is not None:
+                    _mark_failed(span, failure)
                 raise
 
 
@@ -124,9 +138,13 @@ def describe_call(function: str, error: BaseException | None) -> None:
     span = trace.get_current_span()
     span.set_attribute(names.FUNCTION, function)
     if error is not None:
-        span.set_attribute(names.ERROR_TYPE, _type_name(error))
-        span.record_exception(error)
-        span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
+        _mark_failed(span, error)
+
+
+def _mark_failed(span: Span, error: BaseException) -> None:
+    span.set_attribute(names.ERROR_TYPE, _type_name(error))
+    span.record_exception(error)
+    span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
 
 
 def _type_name(error: BaseException) -> str:

@@ -3,7 +3,7 @@
 from typing import Any, Literal
 
 from chronosdb.client import InvalidArgument, check_reuse, prepare_event
-from chronosdb.contrib.outbox.sql import adapt, is_offline
+from chronosdb.contrib.outbox.sql import adapt, is_offline, write_async
 from chronosdb.contrib.outbox.table import UNTIL_STARTED, Table, Verb, schema
 
 
@@ -56,6 +56,11 @@ def publish(
     if until == "started":
         verb += UNTIL_STARTED
     return _insert(connection, verb, topic, payload, **options)
+
+
+async def publish_async(connection: object, topic: str, payload: bytes, **options: Any) -> str:
+    """Do as `publish` on an async session or connection, for `Task.send_in`."""
+    return await write_async(connection, lambda sql: publish(sql, topic, payload, **options))
 
 
 def publish_unrouted(

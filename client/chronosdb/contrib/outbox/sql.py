@@ -5,11 +5,11 @@ Connections are recognized by their attributes, so that none of these libraries 
 
 import inspect
 import sqlite3
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 Rows: TypeAlias = Sequence[Sequence[Any]]
 
@@ -35,6 +35,16 @@ class Sql:
         text = first + "".join(mark.format(n) + part for n, part in enumerate(rest, 1))
         return self.execute(text, values)
 
+    @contextmanager
+    def needing_table(self) -> Iterator[None]:
+        """Add the remedy to the error of a statement that has not found the outbox."""
+        try:
+            yield
+        except Exception as error:
+            if "no such table" in str(error) or '"chronos_outbox" does not exist' in str(error):
+                error.add_note(f"Create it with {self.creator}.")
+            raise
+
 
 def adapt(connection: Any) -> Sql:
     """Wrap an application's connection.
@@ -42,7 +52,7 @@ def adapt(connection: Any) -> Sql:
     Raises:
         TypeError: it is asynchronous, of an unknown kind, or for another database.
     """
-    sql = _recognize(connection)
+    sql = connection if isinstance(connection, Sql) else _recognize(connection)
     check_dialect(sql.dialect)
     return sql
 
@@ -58,9 +68,43 @@ def is_offline(connection: object) -> bool:
     return type(connection).__name__ == "MockConnection"
 
 
+def is_async(connection: object) -> bool:
+    """Tell whether a connection's or a session's methods must be awaited."""
+    return inspect.iscoroutinefunction(getattr(connection, "commit", None))
+
+
+async def write_async[T](connection: Any, write: Callable[[Any], T]) -> T:
+    """Run a function of a blocking connection on an async one. It must not read any rows."""
+    if hasattr(connection, "registry") and callable(connection):  # An `async_scoped_session`
+        connection = connection()
+    if hasattr(connection, "run_sync"):  # SQLAlchemy
+        return cast("T", await connection.run_sync(write))
+    if not _is_psycopg(connection):
+        raise TypeError(
+            "the outbox needs an async session or connection of SQLAlchemy or psycopg, not"
+            f" {type(connection).__name__}"
+        )
+    statements: list[tuple[str, tuple[object, ...]]] = []
+
+    def note(statement: str, values: tuple[object, ...]) -> Rows:
+        statements.append((statement, values))
+        return []
+
+    result = write(sql := Sql("postgresql", "format", note))
+    with sql.needing_table():
+        async with connection.cursor() as cursor:
+            for statement, values in statements:
+                await cursor.execute(statement, values)
+    return result
+
+
+def _is_psycopg(connection: object) -> bool:
+    return hasattr(getattr(connection, "info", None), "backend_pid")  # Both 2 and 3 have it.
+
+
 def _recognize(connection: Any) -> Sql:
     """Wrap a connection by its kind, or raise TypeError if it is async or of an unknown kind."""
-    if inspect.iscoroutinefunction(getattr(connection, "commit", None)):
+    if is_async(connection):
         raise TypeError(
             "the outbox needs a blocking connection; with SQLAlchemy's asyncio extension, use"
             " `await session.run_sync(outbox.publish, topic, ...)`"
@@ -70,7 +114,7 @@ def _recognize(connection: Any) -> Sql:
     if hasattr(connection, "vendor"):  # Django
         creator = "`manage.py migrate` if TASKS has the option 'outbox', or `chronos outbox init`"
         return Sql(connection.vendor, "format", partial(_with_cursor, connection), creator)
-    if hasattr(getattr(connection, "info", None), "backend_pid"):  # psycopg 2 and 3
+    if _is_psycopg(connection):
         return Sql("postgresql", "format", partial(_with_cursor, connection))
     if hasattr(connection, "get_bind"):  # A SQLAlchemy session
         connection = connection.connection()

@@ -245,7 +245,7 @@ class Table:
 
     def insert(self, verb: Verb, topic: str, event: Event) -> None:
         """Add a waiting row."""
-        try:
+        with self._sql.needing_table():
             self._sql(
                 "INSERT INTO chronos_outbox (created_ms, verb, topic, message_id, key, meta,"
                 " payload, due_ms, relative, expires_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
@@ -260,10 +260,6 @@ class Table:
                 event.relative,
                 event.expires_ts,
             )
-        except Exception as error:
-            if "no such table" in str(error) or '"chronos_outbox" does not exist' in str(error):
-                error.add_note(f"Create it with {self._sql.creator}.")
-            raise
 
     def find(self, message_id: str) -> tuple[bytes, str | None] | None:
         """Return the payload and the error of a row with this id. This scans the table."""
