@@ -9,7 +9,7 @@ import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from celery import Celery, Task, chain, chord, group, shared_task
+from celery import Celery, Task, chain, chord, group, shared_task, signals
 from celery.concurrency import thread
 from celery.concurrency.base import BasePool, apply_target
 from celery.exceptions import Ignore, Reject
@@ -43,6 +43,13 @@ def make_app(url: str, directory: Path, **settings: object) -> Celery:
 def note(label: str) -> None:
     with Path("runs").open("a") as runs:
         runs.write(json.dumps([label, time.time()]) + "\n")
+
+
+@signals.worker_process_init.connect
+def start_slowly(**_) -> None:
+    """Keep a new child of the prefork pool from starting while the file "slow" exists."""
+    while Path("slow").exists():
+        time.sleep(0.02)
 
 
 @shared_task(name="record")

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
+from itertools import chain, islice
 from pkgutil import resolve_name
 from types import FunctionType
 from typing import Any, Final, cast
@@ -45,6 +46,8 @@ NAMES: Final = {
     "billiard.einfo:ExceptionInfo": "describes an exception that has escaped from a task",
     "billiard.einfo:ExceptionWithTraceback": "wraps the exception of a failed task",
     "billiard.pool:ApplyResult._write_to": "tells that a task was written to a child process",
+    "billiard.pool:ApplyResult.worker_pids": "tells which child process is busy",
+    "celery.concurrency.asynpool:AsynPool.on_process_alive": "lists the children that have started",
     "celery.worker.state:requests": "must forget a prefetched task whose lease has ended",
     "celery.worker.state:reserved_requests": "must forget that task too",
     "celery.worker.state:revoked": "learns of the revocations that the worker has missed",
@@ -212,6 +215,34 @@ def slot_releaser(worker: Any) -> Callable[[], None] | None:
     """Return the function that frees a slot, if the worker's tasks wait for one before the pool."""
     has_slots = worker.process_task == worker._process_task_sem  # noqa: SLF001 - see NAMES
     return worker.semaphore.release if has_slots else None
+
+
+def has_idle_processes(pool: Any, count: int) -> bool:
+    """Tell whether some processes of a prefork pool have started, and have no job in sight."""
+    inner = getattr(pool, "_pool", None)
+    if (started := getattr(inner, "_fileno_to_inq", None)) is None:
+        return True  # Only its semaphore tells anything of an application's own pool.
+    state = vars(inner)
+    jobs = [job.worker_pids() for job in list(state["_cache"].values()) if not job.ready()]
+    busy = set(chain(*jobs))
+    needed = count + jobs.count([])
+    idle = (one for one in started.values() if one.pid not in busy and _will_go_on(one, state))
+    return len(list(islice(idle, needed))) == needed
+
+
+def _will_go_on(process: Any, pool_state: dict[str, Any]) -> bool:
+    """Tell whether a child is alive, was not told to end, and has not run its last task."""
+    most = pool_state["_maxtasksperchild"]
+    finished = pool_state["_on_ready_counters"].get(process.pid)
+    if finished is None or (most and finished.get_obj().value >= most):
+        return False
+    return not getattr(process, "_controlled_termination", False) and process.exitcode is None
+
+
+def write_queued_jobs(pool: Any) -> None:
+    """Have a prefork pool write its new jobs in this turn of the loop. It may have looked already."""
+    if (look := getattr(getattr(pool, "_pool", None), "on_poll_start", None)) is not None:
+        look()
 
 
 def intercept(request: Any, method: str, replacement: Callable[..., None]) -> None:

@@ -184,6 +184,8 @@ class Lease:
 
 #: The leases of the tasks that this process has received, by task id.
 RECEIVED: Final[WeakValueDictionary[object, Lease]] = WeakValueDictionary()
+#: The tasks that Celery has cancelled, and that may yet turn out to have ended by themselves.
+CANCELLED: Final[list[Lease]] = []
 
 
 class Leases:
@@ -376,6 +378,9 @@ class Leases:
 
     def close(self) -> None:
         """Send the acks, and return all other messages to their queues."""
+        while CANCELLED:
+            if (lease := CANCELLED.pop()).ending is not None:
+                lease.end(lease.ending)
         self._draining += self._feeds
         self._feeds = []
         for feed in self._draining:

@@ -2,7 +2,8 @@
 
 Celery acks a task whether it has succeeded or not. But its pools tell the worker's main process,
 through methods of the task's `Request`. So we wrap those, and note the ending on the task's lease.
-A late ack then carries it. After an early one, it is reported by itself. The first ending counts.
+A late ack then carries it. After an early one, it is reported by itself. The first ending counts,
+except for a cancellation: in a soft shutdown, Celery reads its children's results only after that.
 """
 
 import logging
@@ -20,7 +21,14 @@ from chronosdb.contrib.celery.internals import (
     is_killed_greenlet,
     is_worker_stopping,
 )
-from chronosdb.contrib.celery.leases import RECEIVED, SUCCEEDED, Ending, Lease, ReleaseReason
+from chronosdb.contrib.celery.leases import (
+    CANCELLED,
+    RECEIVED,
+    SUCCEEDED,
+    Ending,
+    Lease,
+    ReleaseReason,
+)
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -53,6 +61,8 @@ class _Watcher:
             ending = self._describe(result[1])
         else:
             ending = _TERMINATED if is_killed_greenlet(result) else SUCCEEDED
+        if self._lease.ending is _ABORTED and ending.repeats_as != "interrupted":
+            self._lease.ending = ending
         return self._end(ending, "on_success", result, **options)
 
     def on_failure(self, info: Any, *arguments: Any, **options: Any) -> Any:
@@ -74,7 +84,9 @@ class _Watcher:
         if kind == "task-revoked":
             lease.end(_revocation(**fields))
         elif kind == "task-cancelled":
-            lease.end(_ABORTED)
+            lease.ending = lease.ending or _ABORTED
+            if lease.is_acked:
+                CANCELLED.append(lease)
         elif self._is_failing and lease.ending is not None:
             # A task whose process has died may turn out to have succeeded, or be retried.
             if kind == "task-succeeded":

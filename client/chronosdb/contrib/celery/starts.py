@@ -37,6 +37,7 @@ from chronosdb.contrib.celery.internals import (
 )
 from chronosdb.contrib.celery.leases import Lease, StartControl
 from chronosdb.contrib.celery.outcomes import on_revoked, watch, watch_pool
+from chronosdb.contrib.celery.processes import Line
 from chronosdb.contrib.celery.runtime import now_s
 from chronosdb.contrib.celery.stops import note_origin
 
@@ -44,6 +45,7 @@ from chronosdb.contrib.celery.stops import note_origin
 _START_S: Final = 5.0
 #: The requests that are being acked for a free process of the prefork pool, and since when.
 _starting: Final[WeakKeyDictionary[Any, float]] = WeakKeyDictionary()
+_line: Final = Line()
 
 
 def check_starts(callback: object) -> StartControl:
@@ -57,6 +59,8 @@ def check_starts(callback: object) -> StartControl:
     blocks = isinstance(consumer.pool, solo.TaskPool)
     if not _runs_in_worker(consumer.pool):
         put_off_warm_shutdown(_is_starting)
+        if slot_releaser(worker) is not None:
+            worker.hub.on_tick.add(_line.move)
     elif is_usual_pool(consumer.pool):
         watch_pool(consumer.pool, blocks=blocks)
     checked = frozenset(name for name in consumer.app.tasks if runs_as_usual(consumer, name))
@@ -107,7 +111,7 @@ def _on_received(sender: Any, request: Any, **_: Any) -> None:
     if _runs_in_worker(pool):
         intercept(request, "on_accepted", partial(_accept, request, pool.is_green))
     elif (free_slot := slot_releaser(sender.controller)) is not None:
-        intercept(request, "execute_using_pool", partial(_execute, request, free_slot))
+        intercept(request, "execute_using_pool", partial(_await_process, request, free_slot))
     else:  # Nothing tells when this pool has room.
         intercept(request, "execute_using_pool", partial(_execute_when_room, request))
 
@@ -142,6 +146,18 @@ def _accept(request: Any, is_green: bool, *arguments: Any) -> None:
         raise TaskRevokedError(request.id)
 
 
+def _await_process(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
+    """Have a task that has a slot executed once a process can take it."""
+
+    def start() -> None:
+        try:
+            _execute(request, free_slot, pool)
+        except TaskRevokedError:
+            free_slot()
+
+    _line.join(request, pool, start)
+
+
 def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
     """Check a task for which a process of the prefork pool is free, and then execute it.
 
@@ -155,6 +171,7 @@ def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
 
     def then(may_start: bool) -> None:
         nonlocal job
+        _line.redeem(request)
         try:
             if not may_start:
                 forget_request(request)
@@ -165,6 +182,7 @@ def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
             free_slot()
 
     _starting[request] = now_s()
+    _line.promise(request)
     message = request.message
     message.reservation.is_followed = True
     message.channel.start_acked(message.delivery_tag, then, lambda: has_reached_child(request, job))
