@@ -270,6 +270,23 @@ def test_models_that_are_sometimes_alike_can_be_an_argument_but_no_result():
         task_of(Patch | other, Patch | other)
 
 
+@pytest.mark.parametrize(
+    ("kind", "text"),
+    [
+        (Cached, "Cached._note is not written"),
+        (
+            pydantic.create_model("User", pin=(int, Field(0, exclude=True))),
+            "User.pin is not written",
+        ),
+        (pydantic.create_model("Due", at=(str | dt.date, "")), "str and date can have the same"),
+    ],
+)
+def test_a_type_that_loses_some_values_can_be_an_argument_but_no_result(kind, text):
+    assert received(kind, kind()) == kind()
+    with pytest.raises(TypeError, match=text):
+        task_of(int, kind)
+
+
 async def test_a_result_under_any_does_not_fail_its_job(jobs, db):
     @jobs.task
     async def report() -> dict[str, Any]:

@@ -263,8 +263,7 @@ def _generic_origin(model: Any) -> object:
 
 
 def _refuse_class(was: type, now: type, path: str) -> NoReturn:
-    raise Differs(
-        f"is {was.__name__}, and would arrive as {now.__name__}: convert it, or declare its class;"
-        " the models of a union need a Literal field that tells them apart",
-        path,
-    )
+    remedy = "convert it, or declare its class"
+    if is_model(was) and is_model(now):
+        remedy += "; the models of a union need a Literal field that tells them apart"
+    raise Differs(f"is {was.__name__}, and would arrive as {now.__name__}: {remedy}", path)

@@ -36,7 +36,7 @@ from chronosdb.common.values.type_parts import (
 Decode: TypeAlias = Callable[[bytes], object]
 
 #: The oldest supported pydantic. The application installs its own, so we can only warn.
-LOWEST_PYDANTIC: Final = (2, 12)
+LOWEST_PYDANTIC: Final = (2, 13)
 
 
 def decoder(kind: Any, where: str) -> Decode:

@@ -1,12 +1,19 @@
 """Refuses a declared type that shows that its values would not arrive as they were sent."""
 
+import datetime as dt
 from collections.abc import Iterator, Mapping
-from itertools import combinations
-from typing import Annotated, Any, get_args, get_origin
+from decimal import Decimal
+from enum import StrEnum
+from itertools import chain, combinations
+from typing import Annotated, Any, Final, get_args, get_origin
+from uuid import UUID
 
 from chronosdb.common.values.comparing import must_travel
 from chronosdb.common.values.plain import MASKED
 from chronosdb.common.values.type_parts import deep_parts, has_fields, is_model, is_union, parts_of
+
+#: JSON has only text for these.
+_TEXTUAL: Final = bytes, dt.date, dt.time, dt.timedelta, UUID, Decimal, StrEnum
 
 
 def check_lossless(kind: Any, where: str, *, is_result: bool) -> None:
@@ -14,7 +21,8 @@ def check_lossless(kind: Any, where: str, *, is_result: bool) -> None:
 
     A result cannot be refused before its task has run, so one doubtful value is enough for that.
     """
-    for problem in _problems(kind, is_result=is_result):
+    doubts = _doubts(kind) if is_result else ()
+    for problem in chain(_problems(kind, is_result=is_result), doubts):
         raise TypeError(f"JSON cannot carry {where}: {problem}")
 
 
@@ -40,6 +48,21 @@ def _problems(kind: Any, *, is_result: bool) -> Iterator[str]:
                 for name, field in part.model_fields.items()
                 if _is_masked(field.annotation) and not (field.metadata or field.exclude)
             )
+
+
+def _doubts(kind: Any) -> Iterator[str]:
+    """Yield the parts of a type that lose only some of their values."""
+    for part in deep_parts(kind):
+        if is_union(part) and str in get_args(part):
+            yield from (
+                f"str and {one.__name__} can have the same JSON: declare one of them"
+                for one in get_args(part)
+                if isinstance(one, type) and issubclass(one, _TEXTUAL)
+            )
+        elif is_model(part) and not _has_own_rules(part):
+            excluded = [name for name, field in part.model_fields.items() if field.exclude]
+            for name in (*excluded, *part.__private_attributes__):
+                yield f"{part.__name__}.{name} is not written: return a model without it"
 
 
 def _is_key(kind: Any) -> bool:
