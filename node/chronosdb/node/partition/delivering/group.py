@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Final, TypeAlias
+from typing import Final
 
 from chronosdb.node.partition.delivering import isolation
 from chronosdb.node.partition.delivering.attempt_log import AttemptLog, PassReport
