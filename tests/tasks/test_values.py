@@ -7,6 +7,8 @@ import json
 import uuid
 from collections import Counter
 from collections.abc import Sequence
+from decimal import Decimal
+from functools import cached_property
 from typing import Annotated, Any, Literal
 from zoneinfo import ZoneInfo
 
@@ -373,3 +375,63 @@ async def test_other_arguments_or_headers_under_one_id_conflict(jobs, db, ship, 
         await ship.send({"a": 1, "b": 2}, Patch())
         with pytest.raises(Conflict):
             await ship.using(**options).send(items, Patch())
+
+
+class Envelope(BaseModel):
+    data: Any
+    error: str | None = None
+
+
+@pytest.mark.parametrize(
+    ("kind", "wrap"),
+    [
+        (dict[str, Any], lambda one: {"it": one}),
+        (list[Any], lambda one: [one]),
+        (Envelope, lambda one: Envelope(data=one)),
+        (list[Envelope], lambda one: [Envelope(data=[one])]),
+    ],
+)
+def test_a_model_that_a_result_has_under_any_arrives_with_all_its_fields(kind, wrap):
+    signature = task_of(int, kind).signature
+    got = signature.result(signature.storable(wrap(Patch(name="Ann"))).text)
+    assert described(got) == described(wrap({"name": "Ann", "email": None, "tags": []}))
+
+
+def test_an_int_arrives_as_the_declared_decimal():
+    assert described(received(Decimal, 0)) == described(Decimal(0))
+
+
+@dataclasses.dataclass
+class Order:
+    cents: int
+
+    def __post_init__(self):
+        self.events = []
+        self._lock = object()
+
+    @cached_property
+    def euros(self):
+        return self.cents / 100
+
+
+def test_a_changed_attribute_that_is_no_field_is_refused():
+    order = Order(1)
+    order.events.append("paid")
+    with pytest.raises(InvalidArgument, match=r"`\$\.events` is no field"):
+        received(Order, order)
+
+
+def test_attributes_that_the_worker_makes_again_are_no_obstacle():
+    order = Order(100)
+    assert order.euros == received(Order, order).euros
+
+
+class Profile(BaseModel):
+    name: str = ""
+    patch: Patch = Field(default_factory=Patch)
+    roles: list[str] = Field(default_factory=lambda: ["user"])
+    since: dt.date = Field(default_factory=lambda: DAY)
+
+
+def test_an_unset_field_travels_only_if_its_factory_may_vary():
+    assert received(Profile, Profile(name="Ann")).model_fields_set == {"name", "since"}

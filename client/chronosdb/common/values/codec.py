@@ -34,7 +34,7 @@ from chronosdb.common.values.type_parts import (
     per_class,
 )
 from chronosdb.common.values.unknown import UnknownField, check_fields
-from chronosdb.common.values.unset import exclusions
+from chronosdb.common.values.unset import declared_exclusions, exclusions
 
 #: What a decoder raises for a value of the wrong type.
 UNFIT: Final = ValueError, msgspec.DecodeError, RecursionError
@@ -79,16 +79,28 @@ class Codec:
             if type(value) is self._certain:
                 return msgspec.json.encode(value)
             if self._dump is None:
-                with suppress(TypeError, *UNFIT):
-                    return self._checked(msgspec.json.encode(value), value)
-                # This also knows models and subclasses, and names a NaN as the cause.
-                return self._checked(write_value(value).encode(), value)
-            if not self._writes_unset:
-                with suppress(*UNFIT):  # An unset list, for one, may have been changed in place.
-                    return self._checked(self._dump(value, exclude_unset=True), value)
-            return self._checked(self._dump(value, exclude=exclusions(value)), value)
+                return self._by_msgspec(value)
+            return self._by_pydantic(self._dump, value)
         except (TypeError, *UNFIT) as error:
             raise ValueError(self._explain(error)) from None
+
+    def _by_msgspec(self, value: object) -> bytes:
+        with suppress(TypeError, *UNFIT):
+            return self._checked(msgspec.json.encode(value), value)
+        if self._leeway.json:  # A model that arrives as plain JSON needs all its fields.
+            with suppress(TypeError, *UNFIT):
+                return self._checked(write_data(value).encode(), value)
+        # This also knows models and subclasses, and names a NaN as the cause.
+        return self._checked(write_value(value).encode(), value)
+
+    def _by_pydantic(self, dump: Callable[..., bytes], value: object) -> bytes:
+        if self._leeway.json:
+            got = self._decode(dump(value, exclude=exclusions(value)))
+            return self._checked(dump(value, exclude=declared_exclusions(value, got)), value)
+        if not self._writes_unset:
+            with suppress(*UNFIT):  # An unset list, for one, may have been changed in place.
+                return self._checked(dump(value, exclude_unset=True), value)
+        return self._checked(dump(value, exclude=exclusions(value)), value)
 
     def decode(self, payload: bytes) -> Any:
         """Return the value of a payload. Fields that the type lacks are ignored."""

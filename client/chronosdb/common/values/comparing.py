@@ -5,11 +5,14 @@ also slow for models. So values are compared by columns, such as the ids of all 
 """
 
 import datetime as dt
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from enum import Enum
+from functools import cached_property
 from itertools import chain
 from operator import attrgetter
+from types import CodeType
 from typing import Any, Final, Literal, NoReturn, get_args, get_origin
 
 from chronosdb.common.values.records import SCALARS, SEQUENCES, SETS, column, field_names
@@ -35,7 +38,7 @@ _BASES: Final = SCALARS | {
 }
 _JSON_CLASSES: Final = frozenset({str, int, float, list, dict})
 #: A default from one of these factories is the same in every process.
-EMPTY_FACTORIES: Final = list, dict, set, frozenset, tuple, str
+_EMPTY_FACTORIES: Final = list, dict, set, frozenset, tuple, str
 _SET_FIELDS: Final = attrgetter("__pydantic_fields_set__")
 
 
@@ -100,7 +103,7 @@ class Comparison:
             return _generic_origin(was) is _generic_origin(now)
         if self._leeway.collections and (now is list or now in SETS):
             return issubclass(was, SEQUENCES if now is list else SETS)
-        return was is int and now is float
+        return was is int and now in {float, Decimal}
 
     def _inner(self, sent: Iterable[Any], got: Iterable[Any], path: str, depth: int) -> None:
         if depth >= MAX_VALUE_DEPTH:
@@ -134,6 +137,8 @@ class Comparison:
             return
         for name in names:
             self._inner(column(sent, name), column(got, name), f"{path}.{name}", depth)
+        if not self._leeway.spelling and _has_attributes(type(got[0])):
+            _check_attributes(sent, got, names, path)
 
     def _models(self, sent: list[Any], got: list[Any], path: str, depth: int) -> None:
         self._records(sent, got, path, depth)
@@ -225,9 +230,36 @@ def _always_written(cls: Any) -> set[str]:
 def must_travel(field: Any) -> bool:
     """Tell whether a model's field is written even if it is not set and has its default."""
     if field.default_factory is not None:
-        return field.default_factory not in EMPTY_FACTORIES
+        return not _is_constant(field.default_factory)
     is_tag = get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1
     return is_tag and not field.is_required()
+
+
+def _is_constant(factory: Any) -> bool:
+    """Tell whether a default's factory is sure to return the same in every process."""
+    if is_model(factory):
+        return not any(map(must_travel, factory.model_fields.values()))
+    if (code := getattr(factory, "__code__", None)) is not None:  # Such as `lambda: ["user"]`.
+        has_code = any(isinstance(one, CodeType) for one in code.co_consts)
+        return not (code.co_names or code.co_freevars or code.co_varnames or has_code)
+    return factory in _EMPTY_FACTORIES
+
+
+@per_class
+def _has_attributes(cls: type) -> bool:
+    return cls.__dictoffset__ != 0 and not is_model(cls)
+
+
+def _check_attributes(sent: list[Any], got: list[Any], fields: Collection[str], path: str) -> None:
+    """Raise `Differs` for a public attribute that is no field, unless the reader makes the same."""
+    cls = type(got[0])
+    for one, other in zip(sent, got, strict=True):
+        for name in sorted(vars(one).keys() - fields) if len(vars(one)) > len(fields) else ():
+            is_derived = name.startswith("_") or isinstance(
+                getattr(cls, name, None), cached_property
+            )
+            if not (is_derived or is_same(getattr(one, name), getattr(other, name, None))):
+                raise Differs("is no field, and so is not sent: make it one", f"{path}.{name}")
 
 
 def _are_flat_and_equal(sent: list[Any], got: list[Any]) -> bool:

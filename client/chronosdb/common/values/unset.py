@@ -1,7 +1,7 @@
 """Tells pydantic which unset fields to leave out, where its `exclude_unset` would lose a value."""
 
-from collections.abc import Mapping
-from itertools import chain, islice
+from collections.abc import Iterable, Mapping
+from itertools import chain, count, islice
 from typing import Any
 
 from chronosdb.common.values.comparing import omissible
@@ -12,6 +12,27 @@ from chronosdb.common.values.type_parts import is_model, per_class
 def exclusions(value: Any) -> dict[Any, Any]:
     """Return pydantic's `exclude` for the fields that a reader fills in and leaves unset."""
     return _of_all([value])[0]
+
+
+def declared_exclusions(value: Any, got: Any) -> dict[Any, Any]:
+    """Do as `exclusions`, but spare the models that are plain JSON in `got`, the decoded value.
+
+    Their reader has no class from which to fill in a field.
+    """
+    found: dict[Any, Any] = {}
+    parts: Iterable[tuple[Any, ...]] = ()
+    if (names := field_names(type(got))) is not None and not isinstance(got, tuple):
+        if field_names(type(value)) != names or is_model(type(value)) != is_model(type(got)):
+            return {}  # The comparison refuses it.
+        if getattr(type(got), "__pydantic_root_model__", False):
+            return declared_exclusions(value.root, got.root)
+        found = dict.fromkeys(omissible(value) if is_model(type(value)) else (), True)
+        parts = ((name, *column([value, got], name)) for name in names if name not in found)
+    elif isinstance(value, Mapping) and isinstance(got, Mapping):
+        parts = zip(value, value.values(), got.values(), strict=False)
+    elif isinstance(value, SEQUENCES) and isinstance(got, SEQUENCES):
+        parts = zip(count(), value, got)
+    return found | {at: some for at, *pair in parts if (some := declared_exclusions(*pair))}
 
 
 def _of_all(values: list[Any]) -> list[dict[Any, Any]]:
