@@ -246,9 +246,7 @@ class _Server(TCPServer):
                 await trio.sleep_forever()
             await port.closed.wait()
         with trio.CancelScope(shield=True):
-            if isinstance(protocol, _Http2):
-                await protocol.go_away()
-            await self._initiate_server_close()
+            await self._initiate_server_close()  # Over HTTP/2, this sends GOAWAY.
 
     async def protocol_send(self, event: Event) -> None:
         """Send response data with a timeout, so that a stalled client cannot block shutdown.
@@ -363,11 +361,6 @@ class _Http2(H2Protocol):
         # Hypercorn would take a whole response, outside of the budget, while the window is closed.
         if isinstance(event, Body) and (buffer := self.stream_buffers.get(event.stream_id)):
             await buffer.drain()
-
-    async def go_away(self) -> None:
-        """Tell the client that the connection ends, and which of its requests have had no effect."""
-        self.connection.close_connection()
-        await self._flush()
 
     @override
     async def _create_stream(self, request: Any) -> None:
