@@ -1,13 +1,15 @@
 """A store opens whole with what 0.9.0 can write, and its recording in `tests/released` lacks."""
 
+import subprocess
+import sys
 import time
 from contextlib import closing, contextmanager
+from textwrap import dedent, indent
 
 import click
 import pytest
 
 from bench.node_process import NodeProcess
-from chronosdb.client import Event
 from chronosdb.client.sync import connect
 from chronosdb.wal import LevelKV
 from tests.contrib.django_site import backend, settings_of, write_site
@@ -29,13 +31,19 @@ def rows(node, *kinds):
     return [sum(kind in key for key in keys) for kind in kinds]
 
 
+def run_client(node, code):
+    """Run code with a client `db` in a new process, which has the node's version. Return its output."""
+    program = (
+        "import time\nfrom chronosdb.client import Event, sync\n"
+        f"with sync.connect({node.address!r}) as db:\n{indent(dedent(code), ' ')}"
+    )
+    return subprocess.check_output([sys.executable, "-P", "-c", program], text=True, timeout=60)
+
+
 def write_until(node, kinds, expected):
     """Let the node write checkpoints until its views have so many rows. Leave it stopped."""
     for _ in range(10):
-        with connect(node.address) as db:
-            for _ in range(10):
-                db.publish("jobs", b"")
-                time.sleep(0.2)
+        run_client(node, "for _ in range(10): db.publish('jobs', b''); time.sleep(0.2)")
         if expected(*rows(node, *kinds)):
             return
         node.start()
@@ -63,17 +71,18 @@ def test_a_dead_letter_of_django_can_be_retried(tmp_path):
             assert one.process.wait(60) == 0, one.output
             return one.output
 
-    with released(tmp_path), NodeProcess(tmp_path) as node, connect(node.address) as db:
+    with released(tmp_path), NodeProcess(tmp_path) as node:
         write_site(tmp_path, settings_of(backend(node.address, "shop", dead_letters=True), {}))
         shell("read.enqueue('text')")
-        [task] = db.replay("shop.default")
         with manage("chronos_worker"):
-            letters = until(lambda: list(db.dlq.list("shop.default")), 60)
+            listing = "for one in db.dlq.list('shop.default'): print(one.message_id)"
+            [letter_id] = until(lambda: run_client(node, listing).split(), 60)
     (tmp_path / "text").write_text("found")
-    status = f"print(read.get_result({task.message_id!r}).status)"
     node.start()
     with node, connect(node.address) as db, manage("chronos_worker"):
-        assert list(db.dlq.list("shop.default")) == letters
+        [task] = db.replay("shop.default")
+        status = f"print(read.get_result({task.message_id!r}).status)"
+        assert [one.message_id for one in db.dlq.list("shop.default")] == [letter_id]
         assert "FAILED" in shell(status)
         assert db.dlq.retry("shop.default") == 1
         until(lambda: "SUCCESSFUL" in shell(status), 60)
@@ -82,16 +91,17 @@ def test_a_dead_letter_of_django_can_be_retried(tmp_path):
 def test_old_unfinished_events_and_pruned_timers_survive(tmp_path):
     times = [time.time_ns() // 1_000_000 + day * DAY_MS for day in range(1, 301)]
     with released(tmp_path), NodeProcess(tmp_path, OPTIONS) as node:
-        with connect(node.address) as db:
+        filling = f"""
             db.create_topic("jobs", dedup_window_ms=1000)
             db.create_group("jobs", "idle")
             db.publish("jobs", b"old", message_id="job")
             db.create_topic("timers")
-            db.publish_many("timers", [Event(payload=b"", schedule_ts=at) for at in times])
+            db.publish_many("timers", [Event(payload=b"", schedule_ts=at) for at in {times}])
+        """
+        run_client(node, filling)
         node.stop()
         node.start()
-        with connect(node.address) as db:
-            db.cancel_where("timers", start=times[100])
+        run_client(node, f"db.cancel_where('timers', start={times[100]})")
         write_until(node, (b"old:id:", b"timer:row:"), lambda old, left: old and left == 100)
     with NodeProcess(tmp_path, OPTIONS) as node:
         write_until(node, (b"timer:row:", b"timer:run:"), lambda left, pages: pages and not left)
