@@ -148,5 +148,5 @@ def test_the_extra_is_needed_only_with_a_listener(monkeypatch):
     monkeypatch.delattr("chronosdb.node.frontends.kafka")
     monkeypatch.setitem(sys.modules, "kio.index", None)
     Node(Config())
-    with pytest.raises(ConfigError, match=r"pip install 'chronosdb\[kafka\]'"):
+    with pytest.raises(ConfigError, match="with the extra `kafka`"):
         Node(Config(kafka_listen=LISTEN))
