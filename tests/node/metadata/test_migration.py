@@ -234,6 +234,7 @@ async def test_a_majority_does_not_migrate_beside_a_node_of_an_older_version(
         nodes["n2"].launch()
         await trio.sleep(10)
         for name in ("n1", "n2"):
+            assert nodes[name].died
             [error] = await nodes[name].failure()
             assert "an older version runs on n3" in str(error)
         assert {pinned_level(node) for node in nodes.nodes.values()} == {OLD}
