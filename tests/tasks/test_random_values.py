@@ -18,7 +18,7 @@ from typing_extensions import TypedDict
 
 from chronosdb.client import InvalidArgument
 from tests.support.soak import soak_after
-from tests.tasks.sent_values import described, received
+from tests.tasks.sent_values import described, received, task_of
 
 
 class Color(enum.Enum):
@@ -159,3 +159,30 @@ def arrives(seed):
 @pytest.mark.parametrize("first", soak_after(1, range(0, 3000, 200)))
 def test_a_value_is_refused_or_arrives_unchanged(first):
     assert 100 < sum(map(arrives, range(first, first + 200))) < 200
+
+
+class Head(pydantic.BaseModel):
+    """msgspec cannot write this, so the result's sets are sorted."""
+
+
+def returned(kinds, values):
+    """Return the items of a tuple as its caller gets them, if a model comes before them."""
+    signature = task_of(int, tuple[Head, *kinds]).signature
+    return signature.result(signature.storable((Head(), *values)).text)[1:]
+
+
+def is_independent(seed):
+    """Check a result that has one value twice: under its type, and under `Any`."""
+    kind, value = Generator(seed).any(1 + seed % 3)
+    try:
+        apart = returned([kind], [value]) + returned([Any], [value])
+    except TypeError, ValueError:
+        return False
+    assert described(returned([kind, Any], [value, value])) == described(apart), seed
+    return True
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", soak_after(1, range(0, 3000, 200)))
+def test_the_parts_of_a_result_arrive_as_each_would_alone(first):
+    assert sum(map(is_independent, range(first, first + 200))) > 100

@@ -382,6 +382,16 @@ class Envelope(BaseModel):
     error: str | None = None
 
 
+class Count(BaseModel):
+    n: int = 0
+
+
+@dataclasses.dataclass
+class Reply[T]:
+    declared: T
+    other: Any
+
+
 @pytest.mark.parametrize(
     ("kind", "wrap"),
     [
@@ -389,6 +399,12 @@ class Envelope(BaseModel):
         (list[Any], lambda one: [one]),
         (Envelope, lambda one: Envelope(data=one)),
         (list[Envelope], lambda one: [Envelope(data=[one])]),
+        (tuple[Count, Any], lambda one: (Count(), one)),
+        (tuple[Patch, Any], lambda one: (Patch(name="Bo"), {"it": [one]})),
+        (tuple[Envelope, Any], lambda one: (Envelope(data=one), None)),
+        (Reply[Count], lambda one: Reply(Count(), one)),
+        (Reply[Patch], lambda one: Reply(Patch(name="Ann"), one)),
+        (Reply[Envelope], lambda one: Reply(Envelope(data=one), one)),
     ],
 )
 def test_a_model_that_a_result_has_under_any_arrives_with_all_its_fields(kind, wrap):

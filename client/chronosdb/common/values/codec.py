@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -22,12 +22,14 @@ from chronosdb.common.values.comparing import (
     must_travel,
 )
 from chronosdb.common.values.decoding import Decode, decoder, schemas_for
-from chronosdb.common.values.plain import NOT_FINITE, tidied, write_data, writer
+from chronosdb.common.values.plain import NOT_FINITE, as_data, tidied, write_data, writer
 from chronosdb.common.values.pydantic_values import pydantic_adapter
 from chronosdb.common.values.reasons import is_about_unknown_fields, reason
+from chronosdb.common.values.records import pairs
 from chronosdb.common.values.schema_parts import aliases_in
 from chronosdb.common.values.type_parts import (
     deep_parts,
+    generic_origin,
     has_fields,
     is_model,
     is_pydantics,
@@ -70,6 +72,7 @@ class Codec:
         if is_pydantics(kind):
             dump = pydantic_adapter(kind).dump_json
             self._dump = partial(dump, by_alias=True, round_trip=True, warnings=False)
+        self._models = set(map(generic_origin, filter(is_model, parts)))
         fields = [it for part in filter(is_model, parts) for it in part.model_fields.values()]
         self._writes_unset = any(map(must_travel, fields))
 
@@ -87,11 +90,33 @@ class Codec:
     def _by_msgspec(self, value: object) -> bytes:
         with suppress(TypeError, *UNFIT):
             return self._checked(msgspec.json.encode(value), value)
-        if self._leeway.json:  # A model that arrives as plain JSON needs all its fields.
-            with suppress(TypeError, *UNFIT):
-                return self._checked(write_data(value).encode(), value)
-        # This also knows models and subclasses, and names a NaN as the cause.
-        return self._checked(write_value(value).encode(), value)
+        # These also know models and subclasses, and name a NaN as the cause.
+        write = self._write_open_result if self._leeway.json else write_value
+        return self._checked(write(value).encode(), value)
+
+    def _write_open_result(self, value: object) -> str:
+        """Write each model under `Any` with all its fields: no class fills them in for its reader."""
+        if not self._models:
+            return write_data(value)
+        text = writer(self._dump_result_model)(value)
+        # A class that is declared in one place may be under `Any` in another.
+        data, got = json.loads(text), self._decode(text.encode())
+        declared = {id(it) for it, part in pairs(data, got, self._aliases) if is_model(type(part))}
+        under_any = [
+            (item, part)
+            for item, part in pairs(data, value, self._aliases)
+            if is_model(type(part)) and isinstance(item, dict) and id(item) not in declared
+            if item == self._dump_result_model(part)  # The pairs of a set are not exact.
+        ]
+        for item, model in under_any:
+            item.clear()
+            item.update(cast("dict[str, object]", as_data(model)))
+        return write_data(data)
+
+    def _dump_result_model(self, model: object) -> object:
+        if generic_origin(type(model)) not in self._models:
+            return as_data(model)
+        return _dump_model(model, _result_codec)
 
     def _by_pydantic(self, dump: Callable[..., bytes], value: object) -> bytes:
         if self._leeway.json:
@@ -180,9 +205,14 @@ def own_codec(kind: Any) -> Codec:
     return Codec(kind, getattr(kind, "__name__", "a model"))
 
 
-def _dump_model(model: object) -> object:
+@per_class
+def _result_codec(model: Any) -> Codec:
+    return Codec(model, model.__name__, is_result=True)
+
+
+def _dump_model(model: object, codec: Callable[[Any], Codec] = own_codec) -> object:
     try:
-        return json.loads(own_codec(type(model)).encode(model))
+        return json.loads(codec(type(model)).encode(model))
     except ValueError as error:
         raise ValueError(f"in {type(model).__name__}, {error}") from None
 

@@ -16,7 +16,7 @@ from types import CodeType
 from typing import Any, Final, Literal, NoReturn, get_args, get_origin
 
 from chronosdb.common.values.records import SCALARS, SEQUENCES, SETS, column, field_names
-from chronosdb.common.values.type_parts import is_model, per_class
+from chronosdb.common.values.type_parts import generic_origin, is_model, per_class
 from chronosdb.wire.limits import MAX_VALUE_DEPTH
 
 TOO_DEEP: Final = f"is nested more than {MAX_VALUE_DEPTH} levels deep, or holds itself: flatten it"
@@ -100,7 +100,7 @@ class Comparison:
         if now in _BASES and issubclass(was, now):
             return was is not bool and not (now is dt.date and issubclass(was, dt.datetime))
         if is_model(was) and is_model(now):
-            return _generic_origin(was) is _generic_origin(now)
+            return generic_origin(was) is generic_origin(now)
         if self._leeway.collections and (now is list or now in SETS):
             return issubclass(was, SEQUENCES if now is list else SETS)
         return was is int and now in {float, Decimal}
@@ -288,10 +288,6 @@ def _in_order_of(sent: Iterable[Any], got: Iterable[Any]) -> list[Any]:
     matched = [left.pop(one, left) for one in sent]
     rest = iter(left)
     return [*(next(rest, None) if one is left else one for one in matched), *rest]
-
-
-def _generic_origin(model: Any) -> object:
-    return model.__pydantic_generic_metadata__["origin"] or model
 
 
 def _refuse_class(was: type, now: type, path: str) -> NoReturn:

@@ -49,6 +49,11 @@ def deep_parts(kind: Any) -> list[Any]:
     return list(found.values())
 
 
+def generic_origin(model: Any) -> object:
+    """Return a model's class without its type arguments."""
+    return model.__pydantic_generic_metadata__["origin"] or model
+
+
 def is_pydantics(kind: Any) -> bool:
     """Tell whether pydantic both writes and reads a type.
 
