@@ -100,7 +100,8 @@ class Codec:
             return write_data(value)
         text = writer(self._dump_result_model)(value)
         # A class that is declared in one place may be under `Any` in another.
-        data, got = json.loads(text), self._decode(text.encode())
+        data = json.loads(text)
+        got = self._decode(text.encode())
         declared = {id(it) for it, part in pairs(data, got, self._aliases) if is_model(type(part))}
         under_any = [
             (item, part)
