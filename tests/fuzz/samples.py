@@ -85,6 +85,7 @@ _FROM_CLIENT = (
     m.Erase(1, "orders", b"u7", (1, 0, 5), False),
     m.LocateKey(1, "orders", b"key", 4),
     m.DescribeErasure(1, "orders"),
+    m.ChangeEvent(1, "orders", 0, m.Selector(b"pay-42", b"u7", 5, reach="running"), None, 4),
     m.Withdraw(1, "orders", 0, b"pay-42", 4),
     m.WithdrawRetries(1, "orders", 0, b"pay-42", 4, b"u7"),
     m.WithdrawRetriesWhere(1, "orders", 0, 0, 2**62, None, None, 100, True),

@@ -52,6 +52,9 @@ STORING = {
 #: The new work that cancels it.
 CANCELLING = {
     "Change": _cancel(m.Change, None),
+    "ChangeEvent": lambda topic, name: m.ChangeEvent(
+        0, topic, 0, m.Selector(name.encode(), reach="queued")
+    ),
     "Withdraw": _cancel(m.Withdraw),
     "WithdrawRetries": _cancel(m.WithdrawRetries),
     "WithdrawRunning": _cancel(m.WithdrawRunning),

@@ -292,6 +292,49 @@ async def test_an_ended_job_does_not_cancel_its_successor(jobs, db, double):
         assert await second.result() == 4
 
 
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("partitions", [1, 4])
+async def test_a_running_job_does_not_cancel_its_successor(jobs, db, key, partitions):
+    @jobs.task
+    async def export(version: int) -> int:
+        await trio.sleep(100 if version == 1 else 0)
+        return version
+
+    async with jobs.running(db):
+        senders = [export.using(message_id=f"{n}", key=key, replace=True) for n in range(4)]
+        first = [await sender.send(1) for sender in senders]
+        await trio.sleep(1)
+        second = [await sender.using(after=50).send(2) for sender in senders]
+        if partitions > 1:
+            await db.split_topic("app.export", partitions)
+        assert [await job.cancel() for job in first] == [True] * 4
+        assert [await job.result() for job in second] == [2] * 4
+        assert [(await job.status()).state for job in first] == ["cancelled"] * 4
+
+
+async def test_a_handle_by_id_stays_with_the_job_that_it_has_found(jobs, db, double):
+    async with jobs.running(db):
+        await double.using(message_id="a").send(1)
+        job = double.job("a")
+        assert await job.result() == 2
+        later = await double.using(message_id="a", after=5, replace=True).send(2)
+        assert await job.status() == Status("succeeded", result=2)
+        assert not await job.cancel()
+        assert await later.result() == 4
+
+
+async def test_a_job_that_never_arrives_does_not_wait_for_ever(jobs, db, double):
+    async with jobs.running(db):
+        with pytest.raises(OSError, match="rolled back"):  # noqa: PT012
+            async with db.transaction() as tx:
+                job = double.send_in(tx, 1)
+                raise OSError("rolled back")
+        assert await job.status() == Status("waiting")
+        await trio.sleep(300)
+        with pytest.raises(NotFound, match="never sent"):
+            await job.status()
+
+
 async def test_cancel_stops_a_running_job(jobs, db):
     @jobs.task
     async def hang() -> int:

@@ -140,6 +140,7 @@ from chronosdb.wire.messages import (
     SplitStatus,
     TopicInfo,
 )
+from chronosdb.wire.messages.selecting import Reach
 from chronosdb.wire.tasks import check_task
 from chronosdb.wire.text import quoted
 
@@ -635,9 +636,7 @@ class Client:
             check_name("group", group)
         if (checked := _check_place(place)) is None:
             return await self._look_up(topic, message_id, key, lambda one: one.story(group))
-        return await self._look_up(
-            topic, message_id, key, lambda one: one.story_at(*checked, group)
-        )
+        return await self._look_up(topic, message_id, key, lambda one: one.story_at(checked, group))
 
     async def wait(
         self,
@@ -725,6 +724,7 @@ class Client:
         message_id: MessageId,
         *,
         key: Key | None = None,
+        place: tuple[int, int] | None = None,
         queued: bool = False,
         retries: bool = False,
         running: bool = False,
@@ -734,7 +734,8 @@ class Client:
         The result's `outcome` is final: "cancelled" (also if it was cancelled earlier),
         "already_fired" or "not_found". Pass the `key` the event was published with, if any.
         Without it, an id that was published under several keys is cancelled under all of them.
-        With another key, the event is not found.
+        With another key, the event is not found. `place` names just one of the id's events by its
+        partition and offset, also after a split.
 
         With `queued`, an event that has fired is withdrawn from each group that has not started it.
         The outcome is then "cancelled" if no group had, and "partly_cancelled" if some had.
@@ -751,6 +752,9 @@ class Client:
         """
         withdraw = bulk.withdrawal(queued=queued, retries=retries, running=running)
         cancel = partial(Lookup.change, due_ms=None, withdraw=withdraw)
+        if (checked := _check_place(place)) is not None:
+            reach: Reach = withdraw.reach if withdraw else "pending"
+            cancel = partial(Lookup.change_at, place=checked, due_ms=None, reach=reach)
         return await self._look_up(topic, message_id, key, cancel)
 
     async def cancel_many(
@@ -771,11 +775,12 @@ class Client:
         at: Time | None = None,
         after: Duration | None = None,
         key: Key | None = None,
+        place: tuple[int, int] | None = None,
     ) -> ChangeResult:
         """Change a pending event's due time. Without `at` or `after`, it becomes due now.
 
         The result's `outcome` is "rescheduled", "already_fired", "cancelled" or "not_found". The
-        event's expiry does not change.
+        event's expiry does not change. `key` and `place` are as for `cancel`.
 
         Raises:
             TypeError: both `at` and `after` are given, or `at` is a naive datetime.
@@ -783,7 +788,10 @@ class Client:
             NotFound: no such topic.
         """
         due_ms, _ = due_time(at, after, self._seams.now_ms)
-        move = partial(Lookup.change, due_ms=NOW if due_ms is None else due_ms)
+        due_ms = NOW if due_ms is None else due_ms
+        move = partial(Lookup.change, due_ms=due_ms)
+        if (checked := _check_place(place)) is not None:
+            move = partial(Lookup.change_at, place=checked, due_ms=due_ms, reach="pending")
         return await self._look_up(topic, message_id, key, move)
 
     async def cancel_where(

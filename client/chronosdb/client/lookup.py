@@ -1,12 +1,14 @@
 """Getting, cancelling and rescheduling an event by its id; see `chronosdb.wire.routing`."""
 
-from contextlib import suppress
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, Story, stored_event, story_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ProtocolError
+from chronosdb.wire.messages.selecting import Reach
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
 from chronosdb.wire.text import text_id
 
@@ -48,13 +50,50 @@ class Lookup:
         """Return the event that `get` finds with its outcome in a group or in each, or None."""
         if (event := await self.get()) is None:
             return None
-        return await self.story_at(event.partition, None, group)
+        return await self._story_in(event.partition, None, group)
 
-    async def story_at(self, partition: int, offset: int | None, group: str | None) -> Story | None:
-        """Return the story of the id's event at an offset, or of its newest in a partition."""
+    async def story_at(self, place: tuple[int, int], group: str | None) -> Story | None:
+        """Return the story of the id's event at a partition and an offset, or None."""
+        async with aclosing(self._partitions_of(place[0])) as partitions:
+            async for partition in partitions:
+                if story := await self._story_in(partition, place[1], group):
+                    return story
+        return None
+
+    async def change_at(
+        self, place: tuple[int, int], due_ms: int | None, reach: Reach
+    ) -> ChangeResult:
+        """Do as `change` for the id's event at a partition and an offset, and for no other."""
+        selector = m.Selector(self._message_id, self._key, place[1], reach=reach)
+        outcome: Outcome = "not_found"
+        async with aclosing(self._partitions_of(place[0])) as partitions:
+            async for partition in partitions:
+                fields = self._topic, partition, selector, due_ms, self._partitions
+                reply = await self._cluster.call(m.ChangeEvent(0, *fields))
+                if (outcome := checked_outcome(reply.outcome)) != "not_found":
+                    break
+        return ChangeResult(text_id(self._message_id), outcome)
+
+    async def _partitions_of(self, first: int) -> AsyncGenerator[int]:
+        """Yield the partition that an event had, and then those to which a split may have moved it.
+
+        A split keeps an event's offset, and moves it only to a new partition that is its home.
+        """
+        yield first
+        search = self._search
+        if search.home > first:
+            yield search.home
+        if self._key is None:  # The event may have a key, and thus another home.
+            with suppress(AuthError):
+                await self._read([one for one in search.others if one > first])
+            for partition in search.matches:
+                yield partition
+
+    async def _story_in(
+        self, partition: int, offset: int | None, group: str | None
+    ) -> Story | None:
         fields = self._topic, partition, self._message_id, self._partitions, offset, group
-        request = m.GetStory(0, *fields)
-        return story_of(partition, await self._cluster.call(request))
+        return story_of(partition, await self._cluster.call(m.GetStory(0, *fields)))
 
     async def change(
         self, due_ms: int | None, withdraw: type[m.Withdraw] | None = None

@@ -1,22 +1,19 @@
 """The handle of one job: its status, its result and its cancellation."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any
 
-from chronosdb.client import AuthError, ChronosError, NotFound, Story, Timeout
+from chronosdb.client import AuthError, ChronosError, Conflict, NotFound, Story, Timeout
 from chronosdb.client.consuming.subscription import check_wait
+from chronosdb.tasks.arrival import ARRIVAL_S, Arrival
 from chronosdb.tasks.links import Link, Links
 from chronosdb.tasks.options import GROUP
 from chronosdb.tasks.signature import Signature
 from chronosdb.wire.choices import JobStatus
 from chronosdb.wire.event import Duration, Key
 from chronosdb.wire.statuses import has_ended
-
-#: How long a job from a transaction or the outbox may take to reach its topic.
-_ARRIVAL_S: Final = 300.0
 
 
 class JobFailed(Exception):
@@ -61,10 +58,10 @@ class Job[R_co]:
     key: Key | None = None
     #: Whether the send has stored nothing, and this is the earlier job that has the id.
     duplicate: bool = False
-    #: Its partition and offset, which tell it from other jobs with its id.
+    #: Its partition and offset, which tell it from other jobs with its id. Once known, it stays.
     _place: tuple[int, int] | None = field(default=None, repr=False)
-    #: Recognizes a job from a transaction or the outbox, until it has arrived.
-    _is_own: Callable[[Story], bool] | None = field(default=None, repr=False)
+    #: Finds that place for a job from a transaction or the outbox.
+    _arrival: Arrival | None = field(default=None, repr=False)
 
     async def status(self) -> Status[R_co]:
         """Return the job's present status. Raises NotFound if it is unknown, or was erased."""
@@ -99,30 +96,32 @@ class Job[R_co]:
         """See `cancel`."""
         return self._links.block_on(partial(self._cancel, running=running))
 
-    async def _story(self, link: Link) -> Story | None:
-        story = await link.db.story(self.topic, self.id, key=self.key, place=self._place)
-        if story is None and self._place is not None:  # A split keeps only the offset.
-            story = await link.db.story(self.topic, self.id, key=self.key)
-            if story is not None and story.event.offset != self._place[1]:
-                place = story.event.partition, self._place[1]
-                story = await link.db.story(self.topic, self.id, key=self.key, place=place)
-        if story is not None and self._is_own is not None:
-            if not self._is_own(story):
-                return None
-            self._place = story.event.partition, story.event.offset
-            self._is_own = None
-        return story
+    async def _locate(self, link: Link) -> bool:
+        """Find the job's place unless it is known, and tell whether it has one."""
+        if self._place is None and self._arrival is not None:
+            self._place = await self._arrival.place(link, self.topic, self.id, self.key)
+        elif self._place is None:
+            event = await link.db.get(self.topic, self.id, key=self.key)
+            if event is not None and self._place is None:  # A concurrent call may have been faster.
+                self._place = event.partition, event.offset
+        return self._place is not None
 
     async def _status(self, link: Link) -> Status[R_co]:
-        if (story := await self._story(link)) is not None:
-            return self._status_in(story)
-        if self._is_own is not None:
+        if await self._locate(link):
+            story = await link.db.story(self.topic, self.id, key=self.key, place=self._place)
+            if story is not None:
+                return self._status_in(story)
+        elif self._arrival and not self._arrival.is_overdue(self._links.seams().now_ms()):
             return Status("waiting")
-        raise NotFound(f"{self.topic} has no job {self.id!r}: it was never sent, or is deleted")
+        raise self._unknown()
+
+    def _unknown(self) -> NotFound:
+        return NotFound(f"{self.topic} has no job {self.id!r}: it was never sent, or is deleted")
 
     def _status_in(self, story: Story) -> Status[R_co]:
         if (outcome := story.of(GROUP)) is None:
-            return Status("cancelled" if story.status == "cancelled" else "waiting")
+            # Without its group, it waits for a worker, whatever other groups have done.
+            return Status("waiting" if story.groups and not story.withdrawn else story.status)
         if outcome.status == "succeeded":
             try:
                 return Status("succeeded", result=self._signature.result(outcome.result_json))
@@ -131,14 +130,16 @@ class Job[R_co]:
         error = outcome.failures[-1].reason if outcome.failures else None
         return Status(outcome.status or "unknown", outcome.progress, error=error)
 
-    async def _arrival(self, link: Link, wait_s: float) -> float:
-        """Wait until the job has reached its topic, and return the time that is left."""
+    async def _await_place(self, link: Link, wait_s: float) -> float:
+        """Wait until the job's place is known, and return the time that is left."""
         began_s = link.now_s()
-        while self._is_own is not None:
+        while self._place is None:
             try:
-                if await self._story(link) is not None:
+                if await self._locate(link):
                     return max(began_s + wait_s - link.now_s(), wait_s / 100)
-                if link.now_s() - began_s >= _ARRIVAL_S:
+                if self._arrival is None:
+                    raise self._unknown()
+                if link.now_s() - began_s >= ARRIVAL_S:
                     raise NotFound("it has not arrived: was its transaction committed and relayed?")
             except ChronosError as error:
                 if not error.retryable:
@@ -150,7 +151,7 @@ class Job[R_co]:
 
     async def _result(self, wait_s: float, link: Link) -> R_co:
         try:
-            left_s = await self._arrival(link, wait_s)
+            left_s = await self._await_place(link, wait_s)
             limit = None if left_s == inf else left_s
             wait = partial(link.db.wait, self.topic, self.id, key=self.key, timeout=limit)
             try:
@@ -173,15 +174,22 @@ class Job[R_co]:
 
     async def _cancel(self, link: Link, *, running: bool) -> bool:
         try:
-            await self._arrival(link, inf)
-            # The id may belong to a later job by now.
+            if self._arrival is not None:
+                await self._await_place(link, inf)
             if has_ended((await self._status(link)).state):
                 return False
         except NotFound:
             return False
-        except AuthError:  # Cancelling needs only the grant `change`.
-            pass
-        done = await link.db.cancel(
-            self.topic, self.id, key=self.key, retries=True, running=running
+        except AuthError:  # Cancelling needs only the grant `change`, unless the id is ambiguous.
+            if self._place is None and self._arrival is not None and not self._arrival.is_unique:
+                raise
+        cancel = partial(
+            link.db.cancel, self.topic, self.id, key=self.key, retries=True, running=running
         )
+        try:
+            done = await cancel(place=self._place)
+        except Conflict as error:
+            if "feature_level" not in error.details:
+                raise
+            done = await cancel()  # The previous release's nodes know only ids.
         return done.outcome in {"cancelled", "partly_cancelled"}

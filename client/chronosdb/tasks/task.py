@@ -14,7 +14,8 @@ from typing import (
     overload,
 )
 
-from chronosdb.client import AuthError, Conflict, NotFound, Story, Transaction
+from chronosdb.client import AuthError, Conflict, NotFound, Transaction
+from chronosdb.tasks.arrival import Arrival
 from chronosdb.tasks.declaring import create_topic
 from chronosdb.tasks.job import Job
 from chronosdb.tasks.links import Link, Links
@@ -97,15 +98,17 @@ class Sender[**P, R]:
         """
         payload = self.signature.encode(args, kwargs)
         options = self._arguments
-        is_own: Callable[[Story], bool] = partial(_has_payload, self.signature, payload)
+        seams = self._links.seams()
+        token = None
         if options.get("replace") or options.get("if_pending"):
             # Until the job arrives, its id names an earlier one.
-            seams = self._links.seams()
-            options = options | {"meta": options["meta"] | {"send": seams.random_bytes(8).hex()}}
-            kept_from_ms = seams.now_ms() if options.get("if_pending") else None
-            is_own = partial(_is_from, options["meta"]["send"], kept_from_ms)
+            token = seams.random_bytes(8).hex()
+            options = options | {"meta": options["meta"] | {"send": token}}
+        keeps = bool(options.get("if_pending"))
+        is_unique = options.get("message_id") is None
+        arrival = Arrival(self.signature, payload, seams.now_ms(), token, keeps, is_unique)
         job: Callable[[str], Job[R]] = partial(
-            Job, self._links, self.signature, self.topic, key=options.get("key"), _is_own=is_own
+            Job, self._links, self.signature, self.topic, key=options.get("key"), _arrival=arrival
         )
         if isinstance(transaction, Transaction):
             return job(transaction.publish(self.topic, payload, **options))
@@ -170,7 +173,10 @@ class Task(Sender[P, R], Generic[P, R, C]):
         return self.function.__qualname__
 
     def job(self, message_id: str, *, key: Key | None = None) -> Job[R]:
-        """Return the handle of the newest job that has an id. Pass its `key` too, if it has one."""
+        """Return the handle of the job that is an id's newest at the handle's first use.
+
+        Pass its `key` too, if it has one.
+        """
         return Job(self._links, self.signature, self.topic, message_id, key)
 
     def on_failure(self, function: Callable[P, H]) -> Callable[P, H]:
@@ -180,22 +186,3 @@ class Task(Sender[P, R], Generic[P, R, C]):
         self.signature.check_hook(function)
         self.hook = function
         return function
-
-
-def _has_payload(signature: Signature, payload: bytes, story: Story) -> bool:
-    """Raise Conflict, as `send` would have, if another job has the id."""
-    if not signature.is_same_call(payload, story.event.payload):
-        name = story.event.message_id
-        raise Conflict(
-            f"the job was not stored, because one with other arguments has the id {name!r}"
-        )
-    return True
-
-
-def _is_from(token: str, kept_from_ms: float | None, story: Story) -> bool:
-    """Tell whether a story is that of the job with a token, or of one that was kept in its place."""
-    if story.event.meta.get("send") == token:
-        return True
-    if kept_from_ms is None or story.event.state == "cancelled":
-        return False
-    return story.fired_ts is None or story.fired_ts >= kept_from_ms or story.status == "waiting"

@@ -40,6 +40,7 @@ REQUESTS = [
     (m.GetMany(0, "idle", 0, [b"a"]), "read topic idle"),
     (m.CancelMany(0, "idle", 0, [(b"a", None)]), "change topic idle"),
     (m.Change(0, "idle", 0, b"a", None), "change topic idle"),
+    (m.ChangeEvent(0, "idle", 0, m.Selector(b"a", offset=0)), "change topic idle"),
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),
     (m.CountPending(0, "idle", 0, 0, 1, None), "read topic idle"),
     (m.ListByTask(0, "idle", 0, 0, 1, None, None, 1, 0, "a"), "read topic idle"),

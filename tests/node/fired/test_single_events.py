@@ -112,3 +112,20 @@ async def test_any_node_changes_an_event_by_its_offset(clock):
             for _ in range(3):  # The nodes take turns.
                 response = await api.send(method, EVENT, params=query, json=body)
                 assert response.json()["outcome"] == outcome
+
+
+@pytest.mark.parametrize("key", ["k", None])
+@pytest.mark.parametrize("partitions", [1, 8])
+async def test_the_library_changes_an_event_by_its_place(db, key, partitions):
+    first = await db.publish("t", b"", message_id="a", key="k")
+    second = await db.publish("t", b"", message_id="a", key="k", replace=True, after="1h")
+    if partitions > 1:
+        await db.split_topic("t", partitions)
+        assert (await db.get("t", "a")).partition != first.partition
+    fired = {"key": key, "place": (first.partition, first.offset)}
+    pending = {"key": key, "place": (second.partition, second.offset)}
+    assert (await db.reschedule("t", "a", after="2h", **fired)).outcome == "already_fired"
+    assert (await db.cancel("t", "a", queued=True, **fired)).outcome == "cancelled"
+    assert (await db.cancel("t", "b", **pending)).outcome == "not_found"
+    assert (await db.reschedule("t", "a", after="2h", **pending)).outcome == "rescheduled"
+    assert (await db.cancel("t", "a", **pending)).outcome == "cancelled"

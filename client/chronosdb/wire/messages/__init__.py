@@ -30,6 +30,7 @@ from chronosdb.wire.messages.pending import *
 from chronosdb.wire.messages.replay import *
 from chronosdb.wire.messages.reports import *
 from chronosdb.wire.messages.schedules import *
+from chronosdb.wire.messages.selecting import *
 from chronosdb.wire.messages.stats import *
 from chronosdb.wire.messages.stories import *
 from chronosdb.wire.messages.tasks import *

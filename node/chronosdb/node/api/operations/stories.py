@@ -1,6 +1,7 @@
 """Requests about fired events: their outcomes, their retries, and their withdrawal."""
 
 from functools import partial
+from typing import cast
 
 from chronosdb.node.api import events
 from chronosdb.node.api.access import Action
@@ -24,6 +25,8 @@ from chronosdb.node.peers.task_messages import (
     TallyTasks,
 )
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.routing import Outcome
 
 
@@ -90,6 +93,33 @@ async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> 
         user = request.user if request.action == "running" else None
         outcome = await backend.withdrawer.withdraw_at(leader, offset, retries=retries, user=user)
     return m.Changed(NO_REQUEST, outcome)
+
+
+def _check_place(request: m.ChangeEvent) -> None:
+    if request.selector.message_id is None:
+        raise InvalidArgument("the selector needs a message id")
+    if request.due_ms is not None and request.selector.reach != "pending":
+        raise InvalidArgument("only a pending event can be rescheduled")
+    if request.due_ms is not None and request.due_ms > MAX_TIME_MS:
+        raise InvalidArgument(f"schedule_ts {request.due_ms} is after {MAX_TIME_MS} ms")
+
+
+@on_leader("change_event", m.ChangeEvent, Action.CHANGE, audited=True, check=_check_place)
+async def _change(backend: Backend, leader: Partition, request: m.ChangeEvent) -> m.Changed:
+    one = request.selector
+    assert one.message_id is not None
+    if one.offset is None:
+        fields = NO_REQUEST, request.topic, request.partition, one.message_id
+        if one.reach == "pending":
+            change = partial(leader.change, one.message_id, request.due_ms, key=one.key)
+            return m.Changed(NO_REQUEST, await await_callback_in_time(change))
+        kinds = {"queued": m.Withdraw, "retries": m.WithdrawRetries}
+        kind = kinds.get(one.reach, partial(m.WithdrawRunning, user=request.user))
+        return await backend.withdrawer.withdraw_one(leader, kind(*fields, key=one.key))
+    action = "change" if one.reach == "pending" else one.reach
+    where = request.topic, request.partition, one.offset, one.message_id
+    at = ChangeAt(*where, action, request.due_ms, one.key, user=request.user)
+    return cast("m.Changed", await _change_at(backend, leader, at))
 
 
 @on_leader("read_results", ReadResults, Action.READ)
