@@ -46,6 +46,7 @@ STORING = {
     "KeepPending": _replace(m.KeepPending),
     "ReplaceUnstarted": _replace(m.ReplaceUnstarted),
     "KeepUnstarted": _replace(m.KeepUnstarted),
+    "PublishJob": _replace(m.PublishJob),
     "GuardedReplace": _replace(m.GuardedReplace),
     "Transact": lambda topic, name: m.Transact(0, name.encode(), _effects(topic, name)),
 }

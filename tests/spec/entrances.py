@@ -1,8 +1,6 @@
 """The ways into the product. Each makes the same calls, and answers in the model's terms."""
 
-import logging
 import threading
-from contextlib import contextmanager
 from functools import partial
 from queue import SimpleQueue
 
@@ -351,24 +349,9 @@ def add_effect(tx, effect):
 
 
 async def commit(block, effect):
-    """Commit one effect in a transaction's block. Return whether the client warned of it."""
-    with _warnings() as warnings:
-        async with block as tx:
-            add_effect(tx, effect)
-    return bool(warnings)
-
-
-@contextmanager
-def _warnings():
-    records = []
-    handler = logging.Handler(logging.WARNING)
-    handler.emit = records.append
-    logger = logging.getLogger("chronosdb.transaction")
-    logger.addHandler(handler)
-    try:
-        yield records
-    finally:
-        logger.removeHandler(handler)
+    """Commit one effect in a transaction's block."""
+    async with block as tx:
+        add_effect(tx, effect)
 
 
 ENTRANCES = {"native": Native, "blocking": Blocking, "http": Http}

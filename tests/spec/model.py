@@ -444,6 +444,15 @@ class Model:
             old and (self._is_reserved(old) or self._is_duplicate(content, old))
         )
 
+    def would_swallow(self, effect):
+        """Tell whether an effect is a publish that an ended event of its id and key would stop."""
+        content = effect.content
+        old = self.holder(self.home(content.id, content.key), content.id)
+        if effect.verb != "publish" or not old or old.state == "pending" or old.erased:
+            return False
+        is_taken = self._is_reserved(old) or self._is_duplicate(content, old)
+        return is_taken and old.content.key == content.key
+
     def transact(self, effect):
         """Commit an effect. Return its answer as a separate call, or None if it has to wait."""
         self.note_texts(effect.content)

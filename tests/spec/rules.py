@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 
 import trio
 
-from chronosdb.client import Event, InvalidArgument, LeaseLost
+from chronosdb.client import Conflict, Event, InvalidArgument, LeaseLost
 from tests.spec import audit
 from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
@@ -217,11 +217,14 @@ class Rules:
         return any(self._is_unfinished(one.content) for one in reusing)
 
     async def _transact(self, block, effect):
-        has_warned = await commit(block, effect)
-        answer = self.model.transact(effect)
-        if effect.verb == "publish" and answer not in {None, "conflict", "invalid"}:
-            is_dropped = answer in {"duplicate fired", "duplicate cancelled"}
-            expect("warning of a dropped publish", has_warned, is_dropped)
+        is_swallowed = self.model.would_swallow(effect)
+        try:
+            await commit(block, effect)
+        except Conflict:
+            expect("refusal of a transaction", True, is_swallowed)
+            return
+        expect("refusal of a transaction", False, is_swallowed)
+        self.model.transact(effect)
         if self.world.cluster:
             await eventually(audit.stored, self.world, self.model)
 
@@ -571,6 +574,9 @@ class Rules:
         if verb == "reschedule" and len(model.matches(fields["id"], fields["key"])) > 1:
             return
         if self._is_racy(effect, may_wait=False):
+            return
+        if model.would_swallow(effect):  # With a delivery, the refusal would be a nack too.
+            await self._transact(self.world.db.transaction(), effect)
             return
         event, got = self._take_held(group, index, "transact")
         if event:

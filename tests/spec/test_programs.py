@@ -237,7 +237,7 @@ def test_a_tombstone_outlasts_the_values_of_its_key():
 
 
 @pytest.mark.long
-def test_a_transaction_reports_a_publish_that_repeats_an_ended_event():
+def test_a_transaction_refuses_a_publish_that_repeats_an_ended_event():
     again = {"id": "e1", "key": "ann", "number": 1}
     repeat = step("transact", group="g", index=0, verb="publish", **again)
     check(group(), publish(1), publish(2), step("work", group="g"), RECEIVE, repeat, partitions=3)

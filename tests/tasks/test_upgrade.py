@@ -28,3 +28,13 @@ async def test_jobs_are_sent_followed_and_cancelled(autojump_clock, jobs, old):
                 other = double.using(message_id=f"c{n}").send_in(tx, n)
             assert await job.result() == 2 * n + 4
             assert await other.result() == 2 * n
+
+
+@pytest.mark.long
+async def test_a_publish_that_stores_nothing_is_only_logged(autojump_clock, caplog):
+    async with mixed(autojump_clock, ()) as nodes, nodes.library() as db:
+        await db.create_topic("t")
+        await db.publish("t", b"", message_id="a")
+        async with db.transaction() as tx:
+            tx.publish("t", b"", message_id="a")
+    assert "which stores nothing" in caplog.text

@@ -40,7 +40,7 @@ from chronosdb.client.worker.supervisor import WorkerStatus
 from chronosdb.client.worker.worker import Worker, add_worker_middleware
 from chronosdb.common.bulk import CancelPeriod
 from chronosdb.common.retention import RetentionWarning
-from chronosdb.common.reuse import check_reuse
+from chronosdb.common.reuse import JobSend, check_reuse
 from chronosdb.common.time_warning import ImplausibleTimeWarning
 from chronosdb.wire.errors import (
     AuthError,
@@ -117,6 +117,7 @@ __all__ = [
     "IssuedSecret",
     "IssuedToken",
     "Job",
+    "JobSend",
     "LeaseLost",
     "NodeStats",
     "NotFound",

@@ -578,7 +578,7 @@ class Client:
         the id from your own data: a generated one protects only the client's own retries.
 
         Raises:
-            NotFound, InvalidArgument, AuthError: on exit, if an effect is refused.
+            NotFound, InvalidArgument, AuthError, Conflict: on exit, if an effect is refused.
         """
         given = None if id is None else check_message_id(id)
 
@@ -637,6 +637,12 @@ class Client:
         if (checked := _check_place(place)) is None:
             return await self._look_up(topic, message_id, key, lambda one: one.story(group))
         return await self._look_up(topic, message_id, key, lambda one: one.story_at(checked, group))
+
+    async def _locate_job(
+        self, topic: str, message_id: str, key: Key | None, token: bytes
+    ) -> tuple[int, int] | None:
+        """Return the place of the job that a transaction has sent with a token, once it has arrived."""
+        return await self._look_up(topic, message_id, key, lambda one: one.locate_job(token))
 
     async def wait(
         self,

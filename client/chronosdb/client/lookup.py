@@ -60,6 +60,12 @@ class Lookup:
                     return story
         return None
 
+    async def locate_job(self, token: bytes) -> tuple[int, int] | None:
+        """Return the partition and the offset of the job that was sent with a token, or None."""
+        home = self._search.home
+        reply = await self._cluster.call(m.LocateJob(0, self._topic, home, token, self._partitions))
+        return None if reply.offset is None else (home, reply.offset)
+
     async def change_at(
         self, place: tuple[int, int], due_ms: int | None, reach: Reach
     ) -> ChangeResult:

@@ -4,7 +4,7 @@ import logging
 from array import array
 from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from chronosdb.client.publishing.columns import check_events
 from chronosdb.client.publishing.hooks import deferred
@@ -13,12 +13,12 @@ from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.common.arguments import check_count, check_name, due_time
 from chronosdb.common.json_payload import NO_JSON, payload_of, result_json
-from chronosdb.common.reuse import Reuse, check_reuse
+from chronosdb.common.reuse import JobSend, Reuse, check_reuse
 from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.choices import IfPending, Until
-from chronosdb.wire.effects import Verb, check_transaction_size, packed
+from chronosdb.wire.effects import Terms, Verb, check_transaction_size, packed
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import (
     Data,
@@ -43,21 +43,30 @@ _log: Final = logging.getLogger("chronosdb.transaction")
 _ROW_BYTES: Final = 32
 
 
+class _Effect(NamedTuple):
+    verb: Verb
+    row: Row
+    #: When a replace or a keep was called, or else 0.
+    called_ms: int = 0
+    #: The token of a typed task's send, or empty.
+    send: bytes = b""
+
+
 class EffectList:
     """The collected effects of one transaction, by topic."""
 
     def __init__(self, *, takes_result: bool = False) -> None:
         self._takes_result = takes_result
         self.result_json = ""
-        #: Each effect's verb, row and call time. The time is 0 unless the effect is a replace or a
-        #: keep.
-        self.by_topic: dict[str, list[tuple[Verb, Row, int]]] = {}
+        self.by_topic: dict[str, list[_Effect]] = {}
         #: The topics to which the transaction publishes under an id that the application chose.
         self.with_ids: set[str] = set()
+        #: Those of them in which a publish that would store nothing fails the transaction.
+        self.strict: set[str] = set()
         self.count = self.nbytes = 0
         self.ended = False
 
-    def add(self, topic: str, verb: Verb, row: Row, called_ms: int = 0) -> None:
+    def add(self, topic: str, verb: Verb, row: Row, called_ms: int = 0, send: bytes = b"") -> None:
         """Add an effect, or raise InvalidArgument if the transaction would exceed a limit."""
         if self.ended:
             raise RuntimeError("the transaction has ended: add effects inside its `with` block")
@@ -66,7 +75,7 @@ class EffectList:
         check_transaction_size(topics, self.count + 1, self.nbytes + nbytes)
         self.count += 1
         self.nbytes += nbytes
-        self.by_topic.setdefault(topic, []).append((verb, row, called_ms))
+        self.by_topic.setdefault(topic, []).append(_Effect(verb, row, called_ms, send))
 
     def set_result(self, text: str) -> None:
         """Replace the job's result, or raise InvalidArgument if the transaction cannot have one."""
@@ -84,18 +93,22 @@ class EffectList:
     @staticmethod
     def encode(lists: Iterable[EffectList]) -> list[m.TopicEffects]:
         """Encode the effects of one or more transactions for a single request."""
-        by_topic: dict[str, list[tuple[Verb, Row, int]]] = {}
+        by_topic: dict[str, list[_Effect]] = {}
         with_ids: set[str] = set()
+        strict: set[str] = set()
         for one in lists:
             with_ids |= one.with_ids
+            strict |= one.strict
             for topic, effects in one.by_topic.items():
                 by_topic.setdefault(topic, []).extend(effects)
         encoded = []
         for topic, effects in by_topic.items():
-            verbs, rows, times_ms = zip(*effects, strict=True)
+            verbs, rows, times_ms, tokens = zip(*effects, strict=True)
             batch = memoryview(encode_batch(rows))
             called = array("q", times_ms).tobytes() if any(times_ms) else b""
-            encoded.append(m.TopicEffects(topic, bytes(verbs), batch, topic in with_ids, called))
+            sends = [(i, token) for i, token in enumerate(tokens) if token]
+            options = topic in with_ids, called, topic in strict, sends
+            encoded.append(m.TopicEffects(topic, bytes(verbs), batch, *options))
         return encoded
 
 
@@ -122,6 +135,7 @@ class Transaction:
         self._add = effects.add
         self._set_result = effects.set_result
         self._with_ids = effects.with_ids
+        self._strict = effects.strict
 
     def publish(
         self,
@@ -141,7 +155,11 @@ class Transaction:
         if_pending: IfPending | None = None,
         until: Until | None = None,
     ) -> str:
-        """Add a publish, and return the event's message id. See `Client.publish`."""
+        """Add a publish, and return the event's message id. See `Client.publish`.
+
+        If it would store nothing, because an event with its id has fired or was cancelled, the
+        commit raises Conflict.
+        """
         event = new_event(
             payload_of(payload, json),
             message_id=message_id,
@@ -163,22 +181,28 @@ class Transaction:
         replace: bool = False,
         max_wait: Duration | None = None,
         if_pending: IfPending | None = None,
-        until: Until | None = None,
+        until: Until | JobSend | None = None,
         called_ts: int | None = None,
     ) -> list[str]:
         """Add a publish for each event, and return their message ids.
 
         A program that relays earlier calls, such as an outbox, passes their time as `called_ts`, in
         epoch ms. `replace` and `if_pending` then apply to the events that were pending at that
-        time.
+        time, and a publish that stores nothing is only logged, because its caller cannot be told.
         """
         check_events(batch := list(events))
         reuse = check_reuse(replace, max_wait, if_pending, until)
-        called_ms = 0 if called_ts is None else check_count("called_ts", called_ts, 0, MAX_TIME_MS)
-        return [self._publish(topic, event, reuse, called_ms) for event in batch]
+        if called_ts is not None:
+            check_count("called_ts", called_ts, 0, MAX_TIME_MS)
+        return [self._publish(topic, event, reuse, called_ts) for event in batch]
 
-    def _publish(self, topic: str, event: Event, reuse: Reuse | None, called_ms: int = 0) -> str:
+    def _publish(
+        self, topic: str, event: Event, reuse: Reuse | None, called_ms: int | None = None
+    ) -> str:
         """Add one event as a publish, replace or keep, and return its message id."""
+        send = reuse.send if reuse else b""
+        if reuse and reuse.verb == Verb.PUBLISH:
+            reuse = None
         if reuse and event.message_id is None:
             raise reuse.missing_id()
         is_named = event.message_id is not None and not reuse
@@ -189,12 +213,15 @@ class Transaction:
         body = event.key or b"", encode_meta(event.meta), event.payload
         row = Row(name.encode(), due_ms, *body, flags, event.expires_ts)
         if reuse is None:
-            self._add(topic, Verb.PUBLISH, row)
+            self._add(topic, Verb.PUBLISH, row, 0, send)
         else:
-            verb, row = packed(reuse.verb, row, reuse.terms)
-            self._add(topic, verb, row, called_ms or self._now_ms())
+            # The node adds the token, once every node can read it.
+            verb, row = packed(reuse.verb, row, Terms(reuse.max_wait_ms, reuse.called_ms))
+            self._add(topic, verb, row, called_ms or self._now_ms(), send)
         if is_named:
             self._with_ids.add(topic)
+            if called_ms is None:
+                self._strict.add(topic)
         return name
 
     def set_result(self, value: object) -> None:

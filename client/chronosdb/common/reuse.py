@@ -15,28 +15,41 @@ from chronosdb.wire.limits import MAX_DELAY_MS
 LATE_CALL_MS: Final = 250
 
 
+class JobSend(NamedTuple):
+    """What a typed task passes as `until`, so that its publish follows the rules for a job's id."""
+
+    #: The option itself.
+    until: str | None
+    #: In a transaction, 16 bytes by which the job can be found afterwards.
+    token: bytes = b""
+
+
 class Reuse(NamedTuple):
     """How a publish treats a pending event that has the same id: it replaces it or keeps it.
 
     An earlier event with that id that has fired or was cancelled does not block the publish.
     """
 
-    #: REPLACE or KEEP.
+    #: REPLACE or KEEP; or PUBLISH, for a job that does neither.
     verb: Verb
     #: As in `Terms`.
     max_wait_ms: int = 0
     called_ms: int = 0
+    is_job: bool = False
+    send: bytes = b""
 
     @classmethod
     def of(cls, request: m.Replace, now_ms: int = 0) -> Reuse:
         """Return the options that a request carries. `now_ms` is needed if it has `waited_ms`."""
+        if isinstance(request, m.PublishJob):
+            return cls(Verb.PUBLISH, is_job=True)
         if isinstance(request, m.Debounce):
             return cls(Verb.REPLACE, request.max_wait_ms)
         if not isinstance(request, m.ReplaceUnstarted | m.KeepUnstarted):
             return KEEP if isinstance(request, m.KeepPending) else REPLACE
         called_ms = UNTIL_STARTED if request.waited_ms is None else now_ms - request.waited_ms
         if isinstance(request, m.KeepUnstarted):
-            return cls(Verb.KEEP, called_ms=called_ms)
+            return cls(Verb.KEEP, called_ms=called_ms, is_job=request.is_job)
         return cls(Verb.REPLACE, request.max_wait_ms, called_ms)
 
     @property
@@ -47,11 +60,13 @@ class Reuse(NamedTuple):
     @property
     def terms(self) -> Terms:
         """The options besides the verb."""
-        return Terms(self.max_wait_ms, self.called_ms)
+        return Terms(self.max_wait_ms, self.called_ms, self.is_job, self.send)
 
     @property
     def request(self) -> Callable[..., m.Replace]:
         """The constructor of its request, which takes the fields of a `Replace`."""
+        if self.verb == Verb.PUBLISH:
+            return m.PublishJob
         if self.terms.until_started:
             return self._unstarted_request(None)
         if self.max_wait_ms:
@@ -60,13 +75,13 @@ class Reuse(NamedTuple):
 
     def request_after(self, waited_ms: int) -> Callable[..., m.Replace]:
         """Return the constructor of the request for a call that was made `waited_ms` ago."""
-        if waited_ms < LATE_CALL_MS or self.terms.until_started:
+        if waited_ms < LATE_CALL_MS or self.terms.until_started or self.verb == Verb.PUBLISH:
             return self.request
         return self._unstarted_request(min(waited_ms, MAX_DELAY_MS))
 
     def _unstarted_request(self, waited_ms: int | None) -> Callable[..., m.Replace]:
         if self.keeps:
-            return partial(m.KeepUnstarted, waited_ms=waited_ms)
+            return partial(m.KeepUnstarted, waited_ms=waited_ms, is_job=self.is_job)
         return partial(m.ReplaceUnstarted, waited_ms=waited_ms, max_wait_ms=self.max_wait_ms)
 
     def missing_id(self, events: str = "the event") -> InvalidArgument:
@@ -88,6 +103,9 @@ def check_reuse(
     Raises:
         TypeError, InvalidArgument: one is invalid, or contradicts another.
     """
+    if isinstance(until, JobSend):
+        own = check_reuse(replace, max_wait, if_pending, until.until) or Reuse(Verb.PUBLISH)
+        return own._replace(is_job=True, send=until.token)
     reuse = _check_verb(replace, max_wait, if_pending)
     if until is None:
         return reuse

@@ -1,7 +1,8 @@
 """Finds the place of a job that was sent in a transaction or through the outbox."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from chronosdb.client import Conflict, Story
 from chronosdb.tasks.links import Link
@@ -18,12 +19,20 @@ class Arrival:
 
     signature: Signature
     payload: bytes
+    #: The options of its publish.
+    options: Mapping[str, Any]
     sent_ms: int
-    #: The header "send" of a job that reuses its id, and whether an earlier one may stand in for it.
-    token: str | None
-    keeps: bool
-    #: Whether the id was generated, so that no earlier job has it.
-    is_unique: bool
+    #: The node remembers under this which job the call has stored or found.
+    token: bytes
+
+    @property
+    def is_unique(self) -> bool:
+        """Whether the id was generated, so that no earlier job has it."""
+        return self.options.get("message_id") is None
+
+    def is_overdue(self, now_ms: int) -> bool:
+        """Tell whether a job that is not found was rolled back, or has been deleted."""
+        return now_ms - self.sent_ms >= ARRIVAL_S * 1000
 
     async def place(
         self, link: Link, topic: str, message_id: str, key: Key | None
@@ -33,26 +42,42 @@ class Arrival:
         Raises:
             Conflict: it was not stored, because a job with other arguments has the id.
         """
-        story = await link.db.story(topic, message_id, key=key)
-        if story is None or not self._is_own(story):
+        is_upgraded = True
+        try:
+            place = await link.db._locate_job(topic, message_id, key, self.token)  # noqa: SLF001
+        except Conflict as error:
+            if "feature_level" not in error.details:
+                raise
+            is_upgraded = False
+            place = None
+        if place is not None and (self.is_unique or self._reuses):
+            return place
+        story = await link.db.story(topic, message_id, key=key, place=place)
+        if story is None:
+            return place
+        if place is None and not self._is_unrecorded(story, is_upgraded=is_upgraded):
             return None
+        if not (self._reuses or self.signature.is_same_call(self.payload, story.event.payload)):
+            raise Conflict(
+                f"the job was not stored, because one with other arguments has the id {message_id!r}"
+            )
         return story.event.partition, story.event.offset
 
-    def is_overdue(self, now_ms: int) -> bool:
-        """Tell whether a job that is not found was rolled back, or has been deleted."""
-        return now_ms - self.sent_ms >= ARRIVAL_S * 1000
+    @property
+    def _reuses(self) -> bool:
+        return bool(self.options.get("replace") or self.options.get("if_pending"))
 
-    def _is_own(self, story: Story) -> bool:
+    def _is_unrecorded(self, story: Story, *, is_upgraded: bool) -> bool:
+        """Tell whether an id's newest job is this one, stored without its token.
+
+        The nodes and the relays of the previous release do that. Where the token may still come,
+        only a job that is certain counts.
+        """
         event = story.event
-        if self.token is None:
-            if not self.signature.is_same_call(self.payload, event.payload):
-                raise Conflict(
-                    "the job was not stored, because one with other arguments has the id"
-                    f" {event.message_id!r}"
-                )
+        if not self._reuses:
+            return not is_upgraded or self.is_unique or story.status == "succeeded"
+        if event.meta.get("send") == self.options["meta"]["send"]:
             return True
-        if event.meta.get("send") == self.token:
-            return True
-        if not self.keeps or event.state == "cancelled":
+        if is_upgraded or not self.options.get("if_pending") or event.state == "cancelled":
             return False
         return story.fired_ts is None or story.fired_ts >= self.sent_ms or story.status == "waiting"

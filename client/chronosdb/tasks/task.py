@@ -1,6 +1,6 @@
 """A task: a function whose calls can be sent to workers."""
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial, update_wrapper
 from typing import (
     TYPE_CHECKING,
@@ -14,13 +14,14 @@ from typing import (
     overload,
 )
 
-from chronosdb.client import AuthError, Conflict, NotFound, Transaction
+from chronosdb.client import AuthError, Conflict, JobSend, NotFound, PublishResult, Transaction
 from chronosdb.tasks.arrival import Arrival
 from chronosdb.tasks.declaring import create_topic
 from chronosdb.tasks.job import Job
 from chronosdb.tasks.links import Link, Links
 from chronosdb.tasks.options import Declaration, SendOptions, check_names
 from chronosdb.tasks.signature import Signature
+from chronosdb.wire.effects import SEND_BYTES
 from chronosdb.wire.event import Key
 
 P = ParamSpec("P")
@@ -57,6 +58,9 @@ class Sender[**P, R]:
             **options,
             "meta": {**options.get("meta", {}), **declaration.meta},
         }
+        self._reuses = bool(options.get("replace") or options.get("if_pending"))
+        if self._reuses and options.get("until") is None:
+            self._arguments["until"] = "started"
 
     if not TYPE_CHECKING:  # A type checker would accept any attribute.
 
@@ -99,40 +103,49 @@ class Sender[**P, R]:
         payload = self.signature.encode(args, kwargs)
         options = self._arguments
         seams = self._links.seams()
-        token = None
-        if options.get("replace") or options.get("if_pending"):
-            # Until the job arrives, its id names an earlier one.
-            token = seams.random_bytes(8).hex()
-            options = options | {"meta": options["meta"] | {"send": token}}
-        keeps = bool(options.get("if_pending"))
-        is_unique = options.get("message_id") is None
-        arrival = Arrival(self.signature, payload, seams.now_ms(), token, keeps, is_unique)
-        job: Callable[[str], Job[R]] = partial(
-            Job, self._links, self.signature, self.topic, key=options.get("key"), _arrival=arrival
-        )
+        token = seams.random_bytes(SEND_BYTES)
+        if self._reuses:  # Until the job arrives, its id names an earlier one.
+            options = options | {"meta": options["meta"] | {"send": token.hex()}}
+        arrival = partial(Arrival, self.signature, payload, options, seams.now_ms())
+
+        def job(name: str, token: bytes) -> Job[R]:
+            named = self.topic, name, options.get("key")
+            return Job(self._links, self.signature, *named, _arrival=arrival(token))
+
         if isinstance(transaction, Transaction):
-            return job(transaction.publish(self.topic, payload, **options))
+            as_job: dict[str, Any] = options | {"until": JobSend(options.get("until"), token)}
+            return job(transaction.publish(self.topic, payload, **as_job), token)
         from chronosdb.contrib.outbox import calls, sql  # noqa: PLC0415 - few programs need it
 
+        def write(connection: object) -> tuple[str, bytes]:
+            return calls.send_job(connection, self.topic, payload, **options)
+
         if not sql.is_async(transaction):
-            return job(calls.publish(transaction, self.topic, payload, **options))
+            return job(*write(transaction))
 
         async def send_in() -> Job[R]:
-            return job(await calls.publish_async(transaction, self.topic, payload, **options))
+            return job(*await sql.write_async(transaction, write))
 
         return send_in()
 
     async def _send(self, payload: bytes, link: Link) -> Job[R]:
+        options = self._arguments
+        if options.get("message_id") is not None:
+            options = options | {"until": JobSend(options.get("until"))}
+
+        def publish(body: bytes) -> Awaitable[PublishResult]:
+            return link.db.publish(self.topic, body, **options)
+
         try:
-            sent = await link.db.publish(self.topic, payload, **self._arguments)
+            sent = await publish(payload)
         except NotFound:
             await create_topic(link.db, self.declaration)
-            sent = await link.db.publish(self.topic, payload, **self._arguments)
+            sent = await publish(payload)
         except Conflict:
             if (stored := await self._stored_spelling(payload, link)) is None:
                 raise
             # The node compares bytes, and still judges the key, the headers and the time.
-            sent = await link.db.publish(self.topic, stored, **self._arguments)
+            sent = await publish(stored)
         except AuthError as error:
             if not str(error.details.get("needs")).startswith("describe:"):
                 raise

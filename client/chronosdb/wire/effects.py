@@ -6,7 +6,7 @@ first bytes of the row's payload.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -35,6 +35,11 @@ class Verb(IntEnum):
     #: an event that has fired, unless a handler has started it.
     REPLACE_UNSTARTED = 6
     KEEP_UNSTARTED = 7
+    #: The verbs of typed tasks, with their `Terms` in the first bytes of the payload. Only a node
+    #: writes them, from feature level 10 on.
+    PUBLISH_JOB = 8
+    REPLACE_JOB = 9
+    KEEP_JOB = 10
 
     @property
     def label(self) -> str:
@@ -44,28 +49,44 @@ class Verb(IntEnum):
 
 #: The verbs that store no event, and the verbs that store one in place of another.
 CHANGES: Final = frozenset({Verb.CANCEL, Verb.RESCHEDULE})
-REPLACEMENTS: Final = frozenset({Verb.REPLACE, Verb.DEBOUNCE, Verb.REPLACE_UNSTARTED})
+REPLACEMENTS: Final = frozenset(
+    {Verb.REPLACE, Verb.DEBOUNCE, Verb.REPLACE_UNSTARTED, Verb.REPLACE_JOB}
+)
 #: The value of `Terms.called_ms` for `until="started"`. It precedes every due time.
 UNTIL_STARTED: Final = -(2**63)
 
+#: The size of the token that names one send of a job.
+SEND_BYTES: Final = 16
+
 _TERMS: Final = struct.Struct("<Qq")
+_JOB_VERBS: Final = {
+    Verb.PUBLISH: Verb.PUBLISH_JOB,
+    Verb.REPLACE: Verb.REPLACE_JOB,
+    Verb.KEEP: Verb.KEEP_JOB,
+}
 #: For each verb whose payload begins with terms: its plain form, and the size of those terms.
 _PACKED: Final[dict[int, tuple[Verb, int]]] = {
     Verb.DEBOUNCE: (Verb.REPLACE, 8),
     Verb.REPLACE_UNSTARTED: (Verb.REPLACE, _TERMS.size),
     Verb.KEEP_UNSTARTED: (Verb.KEEP, _TERMS.size),
+    **{own: (plain, _TERMS.size + SEND_BYTES) for plain, own in _JOB_VERBS.items()},
 }
 _PLAIN_VERBS: Final = bytes(_PACKED.get(verb, (verb,))[0] for verb in range(256))
 
 
 class Terms(NamedTuple):
-    """The options of a REPLACE or a KEEP."""
+    """The options of a REPLACE or a KEEP, or of a typed task's PUBLISH."""
 
     #: 0 for no limit.
     max_wait_ms: int = 0
     #: When the call was made, or 0 if that is unknown. An earlier event that was not yet due then
     #: counts as pending until a handler starts it.
     called_ms: int = 0
+    #: Whether a typed task sends it. Its PUBLISH is stored if the id's job has ended without success,
+    #: and its KEEP also keeps a job that waits for a retry.
+    is_job: bool = False
+    #: The token under which the job's offset is stored, if it is an effect of a transaction.
+    send: bytes = b""
 
     @property
     def until_started(self) -> bool:
@@ -74,26 +95,29 @@ class Terms(NamedTuple):
 
 
 def check_verbs(verbs: bytes) -> None:
-    """Raise InvalidArgument if one of the bytes is not a `Verb`."""
-    if max(verbs, default=0) > max(Verb):
-        raise InvalidArgument(f"an effect has an unknown verb; 0 to {max(Verb)} are allowed")
+    """Raise InvalidArgument if one of the bytes is not a `Verb` that a client may send."""
+    if max(verbs, default=0) > (last := Verb.KEEP_UNSTARTED):
+        raise InvalidArgument(f"an effect has an unknown verb; 0 to {last} are allowed")
 
 
-def has_call_times(verbs: bytes) -> bool:
+def may_reach_fired(verbs: bytes) -> bool:
     """Tell whether some effects may apply to events that have fired."""
-    return Verb.REPLACE_UNSTARTED in verbs or Verb.KEEP_UNSTARTED in verbs
+    return max(verbs, default=0) >= Verb.REPLACE_UNSTARTED
 
 
 def packed(verb: Verb, row: Row, terms: Terms) -> tuple[Verb, Row]:
-    """Return the verb and row that encode a REPLACE or a KEEP together with its `terms`."""
-    if terms.called_ms:
+    """Return the verb and row that encode an effect together with its `terms`."""
+    if terms.send:
+        verb = _JOB_VERBS[verb]
+    elif terms.called_ms:
         verb = Verb.KEEP_UNSTARTED if verb == Verb.KEEP else Verb.REPLACE_UNSTARTED
     elif terms.max_wait_ms:
         verb = Verb.DEBOUNCE
     else:
         return verb, row
     _, size = _PACKED[verb]
-    return verb, row._replace(payload=_TERMS.pack(*terms)[:size] + row.payload)
+    head = _TERMS.pack(terms.max_wait_ms, terms.called_ms) + terms.send
+    return verb, row._replace(payload=head[:size] + row.payload)
 
 
 class Effects(NamedTuple):
@@ -113,7 +137,7 @@ class Effects(NamedTuple):
 
     @property
     def plain_verbs(self) -> bytes:
-        """The verbs, with REPLACE or KEEP in place of each that has terms."""
+        """The verbs, with the plain form of each that has terms."""
         return self.verbs.translate(_PLAIN_VERBS)
 
     def terms(self) -> dict[int, Terms]:
@@ -132,7 +156,9 @@ class Effects(NamedTuple):
                 if len(head) < size:
                     name = Verb(verb).name.lower()
                     raise InvalidArgument(f"a {name} begins with {size} bytes of options")
-                found[i] = Terms(*_TERMS.unpack(head.ljust(_TERMS.size, b"\0")))
+                max_wait_ms, called_ms = _TERMS.unpack_from(head.ljust(_TERMS.size, b"\0"))
+                send = head[_TERMS.size :]
+                found[i] = Terms(max_wait_ms, called_ms, bool(send), send)
         return found
 
     def unpacked(self) -> tuple[Effects, dict[int, Terms]]:
@@ -143,20 +169,22 @@ class Effects(NamedTuple):
         rows = [self._plain_row(i) for i in range(self.batch.count)]
         return Effects(self.plain_verbs, EventBatch(encode_batch(rows))), terms
 
-    def called_at(self, times_ms: Sequence[int]) -> Effects:
-        """Return a copy in which each replace or keep has its call time from `times_ms`.
+    def with_terms(self, times_ms: Sequence[int], sends: Mapping[int, bytes]) -> Effects:
+        """Return a copy with the call times of replaces and keeps, and the tokens of jobs by index.
 
-        A time of 0 means unknown. An effect that already has a call time keeps it.
+        `times_ms` is empty, or has a time per effect; 0 means unknown. An effect that already has a
+        call time keeps it.
         """
         all_terms = self.terms()
         verbs = bytearray(self.plain_verbs)
         rows = []
-        for i, called_ms in enumerate(times_ms):
-            row = self._plain_row(i)
-            if verbs[i] in {Verb.REPLACE, Verb.KEEP}:
-                terms = all_terms.get(i, Terms())
-                terms = terms._replace(called_ms=terms.called_ms or called_ms)
-                verbs[i], row = packed(Verb(verbs[i]), row, terms)
+        for i, verb in enumerate(self.plain_verbs):
+            terms = all_terms.get(i, Terms())
+            if times_ms and verb in {Verb.REPLACE, Verb.KEEP}:
+                terms = terms._replace(called_ms=terms.called_ms or times_ms[i])
+            if i in sends and verb in _JOB_VERBS:
+                terms = terms._replace(is_job=True, send=sends[i])
+            verbs[i], row = packed(Verb(verb), self._plain_row(i), terms)
             rows.append(row)
         return Effects(bytes(verbs), EventBatch(encode_batch(rows)))
 

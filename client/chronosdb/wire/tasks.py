@@ -12,6 +12,8 @@ from chronosdb.wire.text import quoted
 from chronosdb.wire.unreadable import UNREADABLE
 
 HEADER: Final = "task"
+#: The group that runs the jobs of typed tasks.
+JOB_GROUP: Final = "tasks"
 _ARGUMENT_CHARS: Final = 500
 
 

@@ -29,6 +29,8 @@ REQUESTS = [
         "publish topic idle, change topic idle, read topic idle, read topic t",
     ),
     (m.PublishInOrder(0, "idle", 0, BATCH), "publish topic idle"),
+    (m.PublishJob(0, "idle", 0, BATCH, b"j" * 16), "publish topic idle"),
+    (m.LocateJob(0, "idle", 0, bytes(16)), "read topic idle"),
     (m.KeepPending(0, "idle", 0, BATCH, b"k" * 16), "publish topic idle"),
     (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
     (

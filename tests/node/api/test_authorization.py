@@ -80,6 +80,7 @@ def test_the_variants_of_a_request_keep_their_names_in_denials_and_the_audit_log
         (m.ReplaceUnstarted, "replace_unstarted"),
         (m.KeepUnstarted, "keep_unstarted"),
         (m.GuardedReplace, "guarded"),
+        (m.PublishJob, "job"),
         (m.Withdraw, "withdraw"),
         (m.WithdrawRetries, "withdraw_retries"),
         (m.WithdrawRunning, "stop"),

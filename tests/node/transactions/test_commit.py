@@ -2,12 +2,21 @@
 
 import datetime as dt
 from array import array
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import trio
 
-from chronosdb.client import InvalidArgument, LeaseLost, NotFound, Reject, Timeout, Worker
+from chronosdb.client import (
+    Conflict,
+    Event,
+    InvalidArgument,
+    LeaseLost,
+    NotFound,
+    Reject,
+    Timeout,
+    Worker,
+)
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing import Broker
 from chronosdb.wire import encode_batch
@@ -261,21 +270,57 @@ async def test_worker_handlers_commit_reject_and_time_out(autojump_clock):  # no
         nursery.cancel_scope.cancel()
 
 
-async def test_a_publish_after_the_cancel_of_its_id_is_reported(autojump_clock, caplog):
+async def test_a_publish_after_the_cancel_of_its_id_fails_the_transaction(autojump_clock):
     async with stage(autojump_clock, out={"partitions": 3}) as (_, db, _):
         await db.publish("out", "x", message_id="timer", after=60)
-        for _ in range(2):
-            async with db.transaction(id="again") as tx:
+        with pytest.raises(Conflict, match="'timer' to 'out' would store nothing"):  # noqa: PT012
+            async with db.transaction() as tx:
                 tx.cancel("out", "timer")
                 tx.publish("out", "x", message_id="timer", after=60)
+        assert (await db.get("out", "timer")).state == "pending"
+
+
+async def test_an_event_that_publishes_its_own_id_is_not_acked(autojump_clock):
+    async with stage(autojump_clock) as (_, _, events):
+        event = await events.receive(1)
+        with pytest.raises(Conflict, match="pass replace=True"):
+            async with event.transaction() as tx:
+                tx.publish("t", event.payload, message_id=event.message_id, after=60)
+        assert (await events.receive(10)).attempt == 2
+
+
+async def test_a_commit_that_is_repeated_does_not_fail_on_its_own_events(autojump_clock):
+    async with stage(autojump_clock) as (_, db, _):
+        for is_repeat in False, True:
+            async with db.transaction(id="once") as tx:
+                tx.publish("out", "x", message_id="a")
+            assert tx.duplicate == is_repeat
+            await trio.sleep(1)
+
+
+async def test_a_publish_may_repeat_an_event_that_its_transaction_arms_again(autojump_clock):
+    async with stage(autojump_clock) as (_, db, _):
+        await db.publish("out", "x", message_id="timer")
+        async with db.transaction() as tx:
+            tx.publish("out", "x", message_id="timer", after=60, replace=True)
+            tx.publish("out", "x", message_id="timer", after=60)
+        assert await db.count_pending("out") == 1
+
+
+async def test_a_relayed_publish_that_stores_nothing_is_only_logged(autojump_clock, caplog):
+    async with stage(autojump_clock) as (_, db, _):
+        await db.publish("out", "x", message_id="a")
+        for _ in range(2):
+            async with db.transaction(id="again") as tx:
+                tx.publish_many("out", [Event(payload=b"x", message_id="a")], called_ts=START_MS)
         [warning] = [one for one in caplog.records if one.name == "chronosdb.transaction"]
-        assert "'timer' to 'out', which stores nothing" in warning.getMessage()
+        assert "'a' to 'out', which stores nothing" in warning.getMessage()
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("payload", "is_dropped"), [("x", True), ("y", False)])
-async def test_a_free_id_is_reported_only_with_the_ended_events_content(
-    autojump_clock, caplog, payload, is_dropped
+async def test_a_free_id_is_refused_only_with_the_ended_events_content(
+    autojump_clock, payload, is_dropped
 ):
     async with stage(autojump_clock, out={"partitions": 3, "dedup_window_ms": 60_000}) as (
         _,
@@ -285,7 +330,7 @@ async def test_a_free_id_is_reported_only_with_the_ended_events_content(
         at = dt.datetime.fromtimestamp(START_MS / 1000 + 100, dt.UTC)
         await db.publish("out", "x", message_id="timer", at=at)
         await trio.sleep(110)
-        async with db.transaction() as tx:
-            tx.publish("out", payload, message_id="timer", at=at)
+        with pytest.raises(Conflict) if is_dropped else nullcontext():
+            async with db.transaction() as tx:
+                tx.publish("out", payload, message_id="timer", at=at)
         assert await stored(db) == ([b"x"] if is_dropped else [b"x", b"y"])
-        assert ("stores nothing" in caplog.text) == is_dropped

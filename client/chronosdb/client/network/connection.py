@@ -32,6 +32,7 @@ from chronosdb.wire.errors import (
     Overloaded,
     ProtocolError,
 )
+from chronosdb.wire.former import former_request
 from chronosdb.wire.frames import LENGTH_BYTES
 
 READ_BYTES: Final = 256 * 1024
@@ -271,11 +272,13 @@ class Connection:
 
     def _encode(self, message: m.Message) -> bytes:
         if message.level > self.welcome.feature_level:
-            raise Conflict(
-                f"{message.feature} needs feature level {message.level}, which this node does not"
-                " support: upgrade ChronosDB on the nodes",
-                details={"feature_level": message.level},
-            )
+            if (former := former_request(message)) is None:
+                raise Conflict(
+                    f"{message.feature} needs feature level {message.level}, which this node does"
+                    " not support: upgrade ChronosDB on the nodes",
+                    details={"feature_level": message.level},
+                )
+            message = former
         data = self._session.send(message)
         if len(data) - LENGTH_BYTES > self.welcome.max_frame_bytes:
             raise InvalidArgument(

@@ -221,6 +221,7 @@ class SyncClient(SyncWrapper[Client]):
     get = blocking(Client.get)
     get_many = blocking(Client.get_many)
     story = blocking(Client.story)
+    _locate_job = blocking(Client._locate_job)  # noqa: SLF001 - for typed tasks
     wait = blocking(Client.wait)
     pending = streaming(Client.pending)
     count_pending = blocking(Client.count_pending)

@@ -2,8 +2,9 @@
 
 from typing import Any, Literal
 
-from chronosdb.client import InvalidArgument, check_reuse, prepare_event
-from chronosdb.contrib.outbox.sql import adapt, is_offline, write_async
+from chronosdb.client import Event, InvalidArgument, check_reuse, prepare_event
+from chronosdb.contrib.outbox.jobs import PUBLISH_JOB, job_token
+from chronosdb.contrib.outbox.sql import adapt, is_offline
 from chronosdb.contrib.outbox.table import UNTIL_STARTED, Table, Verb, schema
 
 
@@ -47,20 +48,38 @@ def publish(
     Raises:
         TypeError, InvalidArgument: an argument is invalid. The transaction is unharmed.
     """
+    verb = _verb(replace, max_wait, if_pending, until, options.get("message_id"))
+    return str(_insert(connection, verb, topic, payload, **options)[0].message_id)
+
+
+def send_job(
+    connection: object,
+    topic: str,
+    payload: bytes,
+    *,
+    replace: bool = False,
+    max_wait: object = None,
+    if_pending: Literal["keep"] | None = None,
+    until: Literal["due", "started"] | None = None,
+    **options: Any,
+) -> tuple[str, bytes]:
+    """Do as `publish` for `Task.send_in`, and return the job's id and its token."""
+    verb = _verb(replace, max_wait, if_pending, until, options.get("message_id"))
+    verb = PUBLISH_JOB if verb == "publish" else verb
+    event, created_ms = _insert(connection, verb, topic, payload, **options)
+    return str(event.message_id), job_token(event, created_ms)
+
+
+def _verb(
+    replace: bool, max_wait: object, if_pending: str | None, until: str | None, message_id: object
+) -> Verb:
     reuse = check_reuse(replace, max_wait, if_pending, until)
-    if reuse and options.get("message_id") is None:
+    if reuse and message_id is None:
         raise reuse.missing_id()
     verb: Verb = "replace" if replace else if_pending or "publish"
     if reuse and reuse.max_wait_ms:
         verb += f" {reuse.max_wait_ms}ms"
-    if until == "started":
-        verb += UNTIL_STARTED
-    return _insert(connection, verb, topic, payload, **options)
-
-
-async def publish_async(connection: object, topic: str, payload: bytes, **options: Any) -> str:
-    """Do as `publish` on an async session or connection, for `Task.send_in`."""
-    return await write_async(connection, lambda sql: publish(sql, topic, payload, **options))
+    return verb + UNTIL_STARTED if until == "started" else verb
 
 
 def publish_unrouted(
@@ -96,11 +115,11 @@ def _change(connection: object, verb: Verb, topic: str, message_id: object, **op
 
 def _insert(
     connection: object, verb: Verb, topic: str, payload: bytes | str | None, **options: Any
-) -> str:
+) -> tuple[Event, int]:
+    """Add a row, and return its event and its `created_ms`."""
     table = Table(adapt(connection))
     event = prepare_event(topic, payload, **options)
     assert event.message_id is not None
     if "\0" in event.message_id:
         raise InvalidArgument("a message_id in the outbox cannot contain NUL, which SQL text lacks")
-    table.insert(verb, topic, event)
-    return event.message_id
+    return event, table.insert(verb, topic, event)

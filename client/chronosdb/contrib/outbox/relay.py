@@ -18,6 +18,7 @@ from chronosdb.client import (
     Conflict,
     Event,
     InvalidArgument,
+    JobSend,
     NotFound,
     Overloaded,
     Seams,
@@ -26,6 +27,7 @@ from chronosdb.client import (
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.outbox.celery_tasks import CeleryTasks
 from chronosdb.contrib.outbox.creation import create_topic, without_header
+from chronosdb.contrib.outbox.jobs import is_job, job_token
 from chronosdb.contrib.outbox.ordering import action_of, order
 from chronosdb.contrib.outbox.reader import HeldTopics, Reader
 from chronosdb.contrib.outbox.table import UNTIL_STARTED, Row, Table
@@ -242,16 +244,13 @@ def _is_about(error: ChronosError, row: Row) -> bool:
 def _add(tx: Transaction, row: Row, event: Event) -> None:
     """Add the effect that a row's verb names to a transaction."""
     plain = row.verb.removesuffix(UNTIL_STARTED)
-    reuse = partial(
-        tx.publish_many,
-        row.topic,
-        [event],
-        until=None if plain == row.verb else "started",
-        called_ts=row.created_ms,
-    )
+    until: Any = None if plain in {row.verb, "publish"} else "started"
+    if is_job(row.verb, event):
+        until = JobSend(until, job_token(event, row.created_ms))
+    reuse = partial(tx.publish_many, row.topic, [event], until=until, called_ts=row.created_ms)
     match plain:
         case "publish":
-            tx.publish_many(row.topic, [event])
+            reuse()
         case "replace":
             reuse(replace=True)
         case "keep":

@@ -25,7 +25,7 @@ from chronosdb.contrib.outbox.sql import Sql, check_dialect
 
 #: "publish", "replace", "keep", "cancel", "reschedule", or "replace" with a `max_wait`: "replace 50ms".
 #: With `until="started"`, the verb ends with UNTIL_STARTED. A Celery task for an exchange can have
-#: "route" or "route replace".
+#: "route" or "route replace". For typed tasks, see `jobs.py`.
 Verb: TypeAlias = str
 UNTIL_STARTED: Final = "/started"
 
@@ -243,13 +243,14 @@ class Table:
         rows = self._sql(_TABLES.format(relation=relation), "%I.%s.chronos_outbox")
         return [name for (name,) in rows]
 
-    def insert(self, verb: Verb, topic: str, event: Event) -> None:
-        """Add a waiting row."""
+    def insert(self, verb: Verb, topic: str, event: Event) -> int:
+        """Add a waiting row, and return its `created_ms`."""
+        created_ms = _now_ms()
         with self._sql.needing_table():
             self._sql(
                 "INSERT INTO chronos_outbox (created_ms, verb, topic, message_id, key, meta,"
                 " payload, due_ms, relative, expires_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                _now_ms(),
+                created_ms,
                 str(verb),
                 topic,
                 event.message_id,
@@ -260,6 +261,7 @@ class Table:
                 event.relative,
                 event.expires_ts,
             )
+        return created_ms
 
     def find(self, message_id: str) -> tuple[bytes, str | None] | None:
         """Return the payload and the error of a row with this id. This scans the table."""

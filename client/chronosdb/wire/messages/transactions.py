@@ -11,10 +11,12 @@ from chronosdb.wire.limits import (
 )
 from chronosdb.wire.messages.base import (
     Answer,
+    ChosenOf,
     Count,
     Millis,
     Name,
     PartitionId,
+    PartitionRequest,
     Request,
     SubscriptionId,
 )
@@ -27,7 +29,8 @@ class TopicEffects(Struct, frozen=True, array_like=True):
 
     `has_ids` says that the application chose the id of some publish, which may therefore be dropped
     as a duplicate. `called` is empty, or has an i64 per effect: the time at which a replace or keep
-    was called, or else 0.
+    was called, or else 0. With `is_strict`, such a drop fails the transaction instead. `sends` has the
+    index and the token of each effect that a typed task sends; see `LocateJob`.
     """
 
     topic: Name
@@ -35,6 +38,10 @@ class TopicEffects(Struct, frozen=True, array_like=True):
     batch: memoryview
     has_ids: bool = False
     called: bytes = b""
+    is_strict: bool = False
+    sends: Annotated[list[tuple[Count, RequestToken]], Meta(max_length=MAX_TRANSACTION_EFFECTS)] = (
+        field(default_factory=list)
+    )
 
 
 MAX_LISTED_DROPS: Final = 32
@@ -99,3 +106,20 @@ class Transact(Request[Committed], frozen=True, array_like=True, tag=142):
     def topic(self) -> str:
         """The topic to which a busy node attributes the request: that of its first effects."""
         return self.effects[0].topic if self.effects else ""
+
+
+class JobLocated(Answer, frozen=True, array_like=True, tag=18):
+    """The offset of the job that a send has stored or found, or None if it has not arrived."""
+
+    offset: Count | None
+
+
+class LocateJob(PartitionRequest[JobLocated], frozen=True, array_like=True, tag=17):
+    """Find the job of a token in `TopicEffects.sends`, within the dedup window."""
+
+    when_busy = "follows"
+    level = 10
+    feature = "finding a job by its send"
+
+    token: RequestToken
+    partitions: ChosenOf = 0

@@ -122,11 +122,15 @@ class Locator:
         again = await self._at_home(topic, whole, rows, set(), is_whole=True)
         known = {i for i, _ in found.places}
         cancelled = set[bytes]()
+        armed = set[bytes]()
         dropped = []
         for i, verb in enumerate(effects.verbs):
             if verb == Verb.CANCEL:
                 cancelled.add(ids[i])
-            elif i in again.ended or (i in known and ids[i] in cancelled):
+                armed.discard(ids[i])
+            elif verb in REPLACEMENTS:
+                armed.add(ids[i])
+            elif ids[i] not in armed and (i in again.ended or (i in known and ids[i] in cancelled)):
                 dropped.append(ids[i])
         if unknown := found.unknown or again.unknown:
             self._warn(topic, unknown, "a publish that repeats an ended event is not reported")

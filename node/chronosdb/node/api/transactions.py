@@ -27,13 +27,16 @@ from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, 
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
 from chronosdb.node.runtime.concurrency.future import Future, await_callback
-from chronosdb.raft import TopicInfo
+from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.sched import RunSet
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import CHANGES, Effects, Verb, check_transaction_size
-from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, ids_taken
 from chronosdb.wire.limits import MAX_ACK_RUNS, MAX_DELAY_MS
 from chronosdb.wire.messages.transactions import MAX_LISTED_DROPS
+from chronosdb.wire.tasks import JOB_GROUP
+from chronosdb.wire.text import text_id
 
 #: The longest that a transaction without an input event waits for its effects to become visible.
 _FLUSH_S: Final = 1.0
@@ -56,7 +59,7 @@ class Transactions:
         for kind in (m.Replace, m.Debounce, m.KeepPending):
             broker.router.serve(kind, self._replace_here)
         for kind in (m.ReplaceUnstarted, m.KeepUnstarted):
-            broker.router.serve(kind, self._reuse_unstarted)
+            broker.router.serve(kind, self.reuse_fired)
         broker.relay.write_effects = superseder.write
 
     async def commit(
@@ -76,6 +79,8 @@ class Transactions:
             return await await_callback(partial(self._broker.effect_gate.submit, targets, submit))
 
         own = None if isinstance(routed, ChronosError) else routed.get(leader.log_name)
+        if own is not None and (name := await _sent_again(leader, inputs, own)):
+            routed = _swallowed(leader.id.topic, name)
         result = await self._superseder.write(leader, [] if own is None else [own], commit)
         return _committed(result, dropped)
 
@@ -104,8 +109,8 @@ class Transactions:
         await self._flush(leader, entries)
         outcome(placement)
 
-    async def _reuse_unstarted(self, leader: Partition, request: m.Replace) -> m.Published:
-        """Write a replace or a keep that may also apply to fired events."""
+    async def reuse_fired(self, leader: Partition, request: m.Replace) -> m.Published:
+        """Write a replace, a keep or a job's publish that may depend on fired events."""
         batch = EventBatch(request.batch)
         reuse = Reuse.of(request, leader.now_ms)
         entries = await self._cancels_elsewhere(leader, batch, reuse)
@@ -185,12 +190,17 @@ class Transactions:
             return error, [], []
         routed: dict[m.LogName, Effects] = {}
         dropped: list[tuple[str, bytes]] = []
+        # Until then, jobs are plain events, as in the previous release.
+        is_upgraded = self._broker.feature_level >= FeatureLevel.V10
         for sent, (topic, plain) in zip(effects, checked, strict=True):
             some = plain
-            if sent.called:
-                some = plain.called_at(array("q", sent.called))
-            if sent.has_ids:
-                dropped += ((topic.name, one) for one in await self._locator.dropped(topic, some))
+            sends = dict(sent.sends) if is_upgraded else {}
+            if sent.called or sends:
+                some = plain.with_terms(array("q", sent.called), sends)
+            if sent.has_ids and (names := await self._locator.dropped(topic, some)):
+                if sent.is_strict and is_upgraded:
+                    return _swallowed(topic.name, names[0]), [], []
+                dropped += ((topic.name, one) for one in names)
             if topic.partitions == 1:
                 routed[_log(topic, 0)] = some
                 continue
@@ -237,6 +247,30 @@ async def _in_time(done: Future[Placement | ChronosError]) -> Placement:
     raise timeout_error()
 
 
+async def _sent_again(leader: Partition, inputs: Inputs, effects: Effects) -> bytes | None:
+    """Return the id of a job that a transaction both ends and sends, which would store nothing."""
+    if inputs.group != JOB_GROUP or Verb.PUBLISH_JOB not in effects.verbs:
+        return None
+    # Each id's first effect decides: a later one finds the event that an earlier one has added.
+    first = dict(reversed(list(zip(effects.batch.ids(), effects.verbs, strict=True))))
+    ids = [name for name, verb in first.items() if verb == Verb.PUBLISH_JOB]
+    names = dict(zip(await leader.offsets_of(ids), ids, strict=True))
+    fired = [at for at in names if at is not None and at not in leader.timers.pending]
+    ending = RunSet(inputs.runs)
+    firings = await leader.firings(at for at in fired if at not in leader.timers.cancelled)
+    return next((names[at] for at, one in firings.items() if one.position in ending), None)
+
+
+def _swallowed(topic: str, message_id: bytes) -> Conflict:
+    name = text_id(message_id)
+    return Conflict(
+        f"the transaction was not committed, because its publish of {name!r} to {topic!r} would"
+        " store nothing: an event with that id has fired or was cancelled within the dedup window;"
+        " to arm it again, pass replace=True",
+        details={"topic": topic, **ids_taken([name]).details},
+    )
+
+
 def _log(topic: TopicInfo, index: int) -> m.LogName:
     return m.LogName(topic.name, topic.id, index)
 
@@ -281,6 +315,8 @@ def _decoded(one: m.TopicEffects) -> tuple[Effects, int]:
         raise InvalidArgument(f"`called` needs 8 bytes for each effect on topic {one.topic!r}")
     if one.called and min(array("q", one.called)) < 0:
         raise InvalidArgument("the time of a call cannot be negative")
+    if any(i >= batch.count or one.verbs[i] in CHANGES for i, _ in one.sends):
+        raise InvalidArgument(f"`sends` must name publishes on topic {one.topic!r}")
     for i, verb in enumerate(one.verbs):
         if verb in CHANGES and (batch.payload_len[i] or batch.meta_len[i]):
             raise InvalidArgument("a cancel or reschedule takes neither a payload nor headers")

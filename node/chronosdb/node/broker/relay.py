@@ -39,7 +39,7 @@ from chronosdb.node.runtime.concurrency.locks import KeyedLock
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import Draft
-from chronosdb.wire.effects import Effects, has_call_times
+from chronosdb.wire.effects import Effects, may_reach_fired
 from chronosdb.wire.errors import ChronosError, NotFound, NotLeader
 from chronosdb.wire.messages import LogName
 
@@ -169,7 +169,7 @@ class EffectRelay:
             receive = partial(partition.receive, source, entries, fired)
             return await router.await_callback_in_time(receive)
 
-        with_terms = [one.effects for _, one in entries if has_call_times(one.verbs)]
+        with_terms = [one.effects for _, one in entries if may_reach_fired(one.verbs)]
         return await self.write_effects(partition, with_terms, submit)
 
     def sources(self, topics: Container[str]) -> set[Partition]:

@@ -3,11 +3,13 @@
 Only the consumers know what has started, and the committer cannot wait for them. So they are asked
 before a keep is written, and a replaced event is withdrawn after its replacement is stored. A
 failure between those steps can therefore repeat work, but never lose any.
+
+A typed task's plain send is preceded by a look too, at whether the id's job has ended without success.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from chronosdb.common.reuse import LATE_CALL_MS
 from chronosdb.node.fired import id_history
@@ -18,24 +20,33 @@ from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.runtime import errors
 from chronosdb.wal import WalError
+from chronosdb.wire import EventBatch
+from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects, Terms, Verb
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.statuses import has_ended
+from chronosdb.wire.tasks import JOB_GROUP
 
 logger = logging.getLogger(__name__)
 
+#: The endings after which a job's work is done, or may be.
+_MAYBE_DONE: Final = frozenset({"succeeded", "unknown", "ignored", "retried"})
+
 
 class _Call(NamedTuple):
-    """A replace or a keep that may apply to fired events."""
+    """A replace, a keep or a job's publish, which may depend on fired events."""
 
     message_id: bytes
     key: bytes | None
     terms: Terms
+    verb: int
 
 
 class Superseder:
     """Surrounds the writes of effects to the partitions that this node leads."""
 
     def __init__(self, withdrawer: Withdrawer) -> None:
+        self._stories = withdrawer.stories
         self._withdrawer = withdrawer
 
     async def write[T](
@@ -51,12 +62,30 @@ class Superseder:
             ChronosError: the effects may have been written. Repeating the request finishes it.
         """
         try:
-            fired = await self._look(leader, _calls(effects, terms, Verb.KEEP))
+            calls = list(_calls(effects, terms))
+            fired = await self._look(leader, [one for one in calls if one.verb == Verb.KEEP])
+            jobs = {one.message_id for one in calls if one.verb == Verb.PUBLISH}
+            fired.unsuccessful = await self._unsuccessful(leader, sorted(jobs))
             result = await submit(fired)
-            await self._withdraw(leader, _calls(effects, terms, Verb.REPLACE), fired)
+            await self._withdraw(leader, [one for one in calls if one.verb == Verb.REPLACE], fired)
         except WalError as error:
             raise errors.from_log_error(error) from error
         return result
+
+    async def _unsuccessful(self, leader: Partition, ids: Sequence[bytes]) -> set[int]:
+        """Return the offsets of those of some ids' fired jobs that have ended without success."""
+        found = set()
+        where = leader.id.topic, leader.id.partition
+        offsets = await leader.offsets_of(ids) if ids else []
+        for message_id, offset in zip(ids, offsets, strict=True):
+            if offset is None or event_state(leader.timers, offset) is not EventState.FIRED:
+                continue
+            if len(ids) > 1:
+                await leader.give_way()
+            request = m.GetStory(0, *where, message_id, offset=offset, group=JOB_GROUP)
+            if _has_given_up(await self._stories.story(leader, request), leader.now_ms):
+                found.add(offset)
+        return found
 
     async def _look(self, leader: Partition, calls: Iterable[_Call]) -> FiredEvents:
         """Find the events that some keeps may rely on."""
@@ -64,12 +93,26 @@ class Superseder:
         keeps = [one for one in calls if one.terms.called_ms <= late_ms]
         if not keeps:
             return FiredEvents()
-        ids = sorted({one.message_id for one in keeps})
+        stored_from = leader.end_offset
+        ids = {one.message_id for one in keeps}
+        plain = {
+            one.message_id for one in keeps if not (one.terms.is_job and one.terms.until_started)
+        }
         # Without a group, nobody knows whether a fired event has been read.
         is_unknown = not leader.groups
         read = {one.message_id for one in keeps if is_unknown and not one.terms.until_started}
-        stored_from = leader.end_offset
+        jobs = ids - plain if JOB_GROUP in leader.groups else set()
+        unstarted = await self._unstarted(leader, sorted(ids - jobs), read, None)
+        unstarted |= await self._unstarted(leader, sorted(jobs), read, JOB_GROUP)
+        return FiredEvents(unstarted, stored_from)
+
+    async def _unstarted(
+        self, leader: Partition, ids: Sequence[bytes], read: Container[bytes], group: str | None
+    ) -> set[int]:
+        """Return the offsets of some ids' events that wait; see `Withdrawer.unstarted`."""
         unstarted: set[int] = set()
+        if not ids:
+            return unstarted
         fired: list[int] = []
         cancelled: list[int] = []
         for message_id, newest in zip(ids, await leader.offsets_of(ids), strict=True):
@@ -83,12 +126,12 @@ class Superseder:
         events = await id_history.unfinished_among(leader, fired)
         by_position = {event.position: event.offset for event in events}
         try:
-            waiting = await self._withdrawer.unstarted(leader, by_position)
+            waiting = await self._withdrawer.unstarted(leader, by_position, group)
         except InvalidArgument as error:
             _warn(leader, error)
         else:
             unstarted.update(offset for at, offset in by_position.items() if at in waiting)
-        return FiredEvents(unstarted, stored_from)
+        return unstarted
 
     async def _withdraw(
         self, leader: Partition, calls: Iterable[_Call], fired: FiredEvents
@@ -114,15 +157,27 @@ class Superseder:
             _warn(leader, error)
 
 
-def _calls(effects: Sequence[Effects], shared: Terms | None, verb: Verb) -> Iterator[_Call]:
-    """Yield the keeps or the replacements that may apply to fired events."""
+def _calls(effects: Sequence[Effects], shared: Terms | None) -> Iterator[_Call]:
+    """Yield the effects that may depend on fired events."""
     for some in effects:
-        if verb not in (verbs := some.plain_verbs):
-            continue
+        verbs = some.plain_verbs
         all_terms = some.terms() if shared is None else dict.fromkeys(range(len(verbs)), shared)
         for i, terms in all_terms.items():
-            if terms.called_ms and verbs[i] == verb:
-                yield _Call(some.batch.message_id(i), some.batch.key(i), terms)
+            if terms.called_ms or (terms.is_job and verbs[i] == Verb.PUBLISH):
+                yield _Call(some.batch.message_id(i), some.batch.key(i), terms, verbs[i])
+
+
+def _has_given_up(story: m.StoryReply, now_ms: int) -> bool:
+    """Tell whether a fired job has ended without success, or has been told to stop."""
+    if story.position is None:
+        return False
+    if not story.groups:  # No worker has joined yet.
+        expires_ms = EventBatch(story.event.batch).expires(0)
+        return story.withdrawn or (expires_ms is not None and expires_ms <= now_ms)
+    [outcome] = story.groups
+    if has_ended(outcome.status):
+        return outcome.status not in _MAYBE_DONE
+    return outcome.stop_ts is not None
 
 
 async def _last_replacements(

@@ -79,7 +79,7 @@ class Withdrawer:
     """Withdraws events of the partitions that this node leads."""
 
     def __init__(self, broker: Broker, consumers: Consumers, stories: Stories) -> None:
-        self._stories = stories
+        self.stories = stories
         self._broker = broker
         self._consumers = consumers
 
@@ -187,7 +187,7 @@ class Withdrawer:
         if (firing := await leader.firing(offset)) is None:
             return "already_fired"
         position = firing.position
-        successors = await self._stories.successors(leader, offset, position) if retries else {}
+        successors = await self.stories.successors(leader, offset, position) if retries else {}
         own = RunSet([(position, position + 1)])
         plan = await self._withdraw(leader, own, successors, retries=retries, stopped_by=user)
         return _outcome(leader, own, plan)
@@ -277,16 +277,21 @@ class Withdrawer:
         """Withdraw replaced events. A group that may hold them under lost leases keeps them."""
         await self._withdraw_spread(leader, positions, retries=retries, spares_unknown=True)
 
-    async def unstarted(self, leader: Partition, positions: Iterable[int]) -> RunSet:
-        """Return those of some positions that are known to await a first attempt in every group."""
+    async def unstarted(
+        self, leader: Partition, positions: Iterable[int], group: str | None = None
+    ) -> RunSet:
+        """Return those of some positions that are known to await a first attempt in every group.
+
+        With `group`, return those that await any attempt in that one.
+        """
         found = RunSet()
         for own in _nearby(leader, positions):
             plan = await self._withdraw(
-                leader, own, {}, retries=False, dry_run=True, spares_unknown=True
+                leader, own, {}, retries=group is not None, dry_run=True, spares_unknown=True
             )
             waiting = [
-                plan.by_group.get((name, SettleReason.WITHDRAWN), RunSet())
-                for name in leader.groups
+                RunSet(run for why in SettleReason for run in plan.by_group.get((name, why), ()))
+                for name in (leader.groups if group is None else [group])
             ] or [plan.everywhere]
             for position in (one for run in own for one in range(*run)):
                 if all(position in runs for runs in waiting):

@@ -451,7 +451,7 @@ class Partition:
             # The record also holds the request id, the cancelled offsets and results for each event.
             check_wait(reuse.max_wait_ms, self.id.topic, self.dedup_window_ms)
             results = int(reuse != REPLACE or self._state.results.has_deadlines)
-            if reuse.terms.until_started:
+            if reuse.terms.until_started or reuse.is_job:
                 results += 3
             nbytes += 128 + (8 + RESULT_BYTES * results) * batch.count
         for entry in elsewhere:
@@ -675,6 +675,11 @@ class Partition:
     async def offsets_of(self, ids: Sequence[bytes]) -> list[int | None]:
         """Return the offset of the event that holds each id, inside the dedup window."""
         return await self.read(self._state.dedup.find, ids) or [None] * len(ids)
+
+    def has_fired_any(self, ids: Sequence[bytes]) -> bool:
+        """Tell whether an event that holds one of some ids has fired. Call through `read`."""
+        offsets = (one for one in self._state.dedup.find(ids) or () if one is not None)
+        return any(event_state(self.timers, one) is EventState.FIRED for one in offsets)
 
     async def earlier_offsets(self, offsets: Sequence[int]) -> list[int | None]:
         """Return the offset of the last event that had fired under each event's id; see `links`."""

@@ -14,6 +14,7 @@ from chronosdb.node.fired.stories import ids_at
 from chronosdb.node.fired.tallying import tally
 from chronosdb.node.fired.withdrawing import kafka_groups
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.writing import links
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import ChangeAt
 from chronosdb.node.peers.task_messages import (
@@ -33,6 +34,12 @@ from chronosdb.wire.routing import Outcome
 @on_leader("get_story", m.GetStory, Action.READ)
 async def _story(backend: Backend, leader: Partition, request: m.GetStory) -> m.StoryReply:
     return await backend.stories.story(leader, request)
+
+
+@on_leader("locate_job", m.LocateJob, Action.READ)
+async def _locate_job(_: Backend, leader: Partition, request: m.LocateJob) -> m.JobLocated:
+    name = links.sent_result_id(request.token)
+    return m.JobLocated(NO_REQUEST, (await leader.read(leader.stored_results, [name])).get(name))
 
 
 @on_leader("get_many", m.GetMany, Action.READ)

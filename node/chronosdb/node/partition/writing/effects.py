@@ -90,8 +90,10 @@ class EffectPlan:
         #: and key to the offset of its last replacement.
         self._overtaken: set[int] = set()
         self._superseding: dict[tuple[bytes, bytes | None], int] = {}
-        #: The offset of the event that each KEEP has found, by index.
+        #: The offset of the event that each KEEP, or each job's PUBLISH, has found, by index.
         self.kept: dict[int, int] = {}
+        #: The offset of the job that each send has stored or found, by its token.
+        self._sent: dict[bytes, int] = {}
         #: The effects that cannot be applied, by index. The plan leaves them out.
         self.rejected: dict[int, ChronosError] = {}
         known = staging.find(self._ids) or [None] * len(self._ids)
@@ -108,6 +110,8 @@ class EffectPlan:
                 self._apply(i, self._new_ids.get(self._ids[i], offset))
             except (Conflict, InvalidArgument) as error:
                 self.rejected[i] = error
+            if token := self._terms_of(i).send:
+                self._note_send(i, token)
 
     @property
     def added_pending(self) -> int:
@@ -122,7 +126,7 @@ class EffectPlan:
         ends = self._batch.body_ends
         batch = self._batch
         events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
-        events += RESULT_BYTES * (len(self._deadlines) + len(self._links))
+        events += RESULT_BYTES * (len(self._deadlines) + len(self._links) + len(self._sent))
         events += 2 * RESULT_BYTES * len(self._superseding)
         return events + 16 * len(self._moved) + 8 * len(self._cancelled)
 
@@ -151,6 +155,8 @@ class EffectPlan:
             parts += links.note_all(staging, self._links)
             for name, offset in self._superseding.items():
                 parts.append(staging.store_result(links.superseded_result_id(*name), offset))
+        for token, offset in self._sent.items():
+            parts.append(staging.store_result(links.sent_result_id(token), offset))
         self._fired.overtaken = self._overtaken
         self._fired.superseding = self._superseding
         if self._moved:
@@ -168,9 +174,11 @@ class EffectPlan:
         verb = self._verbs[i]
         due_ms = self._due_ms[i]
         staging = self._staging
-        if verb == Verb.PUBLISH and offset is not None:
+        if verb == Verb.PUBLISH and offset is not None and not self._has_given_up(i, offset):
             existing = self._existing(i, offset)
             duplicate = staging.is_duplicate(offset, existing)
+            if duplicate is not False and self._terms_of(i).is_job:
+                self.kept[i] = offset
             if duplicate is None:
                 only_time = staging.differs_only_in_time(offset, existing)
                 raise ids_taken([self._ids[i].decode(errors="replace")], only_time=only_time)
@@ -189,6 +197,22 @@ class EffectPlan:
             self._moved[offset] = due_ms
         else:
             self._cancelled.add(offset)
+
+    def _has_given_up(self, i: int, offset: int) -> bool:
+        """Tell whether effect `i` is a job, and the one at `offset` has ended without success."""
+        if not self._terms_of(i).is_job:
+            return False
+        if offset in self._cancelled or offset in self._fired.unsuccessful:
+            return True
+        is_stored = offset < self._first_offset
+        return is_stored and self._staging.event_state(offset) is EventState.CANCELLED
+
+    def _note_send(self, i: int, token: bytes) -> None:
+        """Remember the job that effect `i` has added, or the one that has its id instead."""
+        if i in self.kept:
+            self._sent[token] = self.kept[i]
+        elif i not in self.rejected:
+            self._sent[token] = self._new_ids[self._ids[i]]
 
     def _succeed(self, i: int, newest: int | None, *, is_pending: bool) -> None:
         """Add the event of effect `i`, whose id was last used by the event at offset `newest`.

@@ -17,6 +17,8 @@ class FiredEvents:
     unstarted: Collection[int] = ()
     #: The events from this offset on were stored after the call.
     stored_from: float = inf
+    #: The offsets of events whose jobs were seen to have ended without success.
+    unsuccessful: Collection[int] = ()
     #: Set by the write: the fired events that were pending when their replacements were called.
     overtaken: Collection[int] = ()
     #: Set by the write: the offset of each replacement that supersedes fired events, by id and key.

@@ -87,5 +87,10 @@ def superseded_result_id(message_id: bytes, key: bytes | None) -> bytes:
     return b"superseded " + blake2b(name, digest_size=16).digest()
 
 
+def sent_result_id(token: bytes) -> bytes:
+    """Return the result id that holds the offset of the job which a send has stored or found."""
+    return b"sent " + token
+
+
 def _result_id(offset: int) -> bytes:
     return LINK_PREFIX + offset.to_bytes(8, "big")

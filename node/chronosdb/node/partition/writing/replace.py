@@ -1,4 +1,4 @@
-"""The proposal behind a publish with `replace` or `if_pending`."""
+"""The proposal behind a publish with `replace` or `if_pending`, and behind a job's with an id."""
 
 from collections.abc import Mapping, Sequence
 from itertools import count
@@ -15,7 +15,7 @@ from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
-from chronosdb.wire.effects import Effects
+from chronosdb.wire.effects import Effects, Verb
 from chronosdb.wire.single import SingleEvent
 
 
@@ -77,13 +77,13 @@ class ReplaceProposal(PublishProposal):
         offsets = [kept[i] if i in kept else next(new) for i in rows]
         duplicates = [i in kept for i in rows]
         states = [EventState.PENDING] * len(kept)
-        if self._reuse.called_ms:
+        if self._reuse.called_ms or self._reuse.is_job:
             states = list(map(staging.event_state, kept.values()))
         return Placement(offsets[0], offsets, duplicates, states)
 
     def _kept_before(self, staging: Staging) -> dict[int, int]:
         """Return the offsets of the events that the first attempt has kept, by index."""
-        rows = range(self._batch.count if self._reuse.keeps else 0)
+        rows = range(0 if self._reuse.verb == Verb.REPLACE else self._batch.count)
         found = ((i, staging.stored_result(self._row_request_id(i))) for i in rows)
         return {i: offset for i, offset in found if offset is not None}
 
