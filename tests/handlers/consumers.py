@@ -245,13 +245,9 @@ class WorkerProcess(InProcess):
             call.has_failed = False
 
     async def _commit(self, call, event):
-        try:
-            async with event.transaction() as transaction:
-                transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
-                transaction.set_result(call.job.name)
-        except ChronosError as error:
-            call.has_commit_timed_out = error.retryable
-            raise
+        async with event.transaction() as transaction:
+            transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
+            transaction.set_result(call.job.name)
         call.has_committed = True
 
     def _in_thread(self, payload: bytes, event: SyncDelivery):

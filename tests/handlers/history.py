@@ -59,8 +59,6 @@ class Call:
     end_s: float = inf
     has_failed: bool = False
     has_committed: bool = False
-    #: Whether its commit got no answer in time, after which the client releases the event.
-    has_commit_timed_out: bool = False
     #: When the handler learnt that it is to stop.
     told_s: float = inf
     #: The delivery's attempt number, or 0 if this kind of consumer does not log it.

@@ -867,17 +867,13 @@ def test_only_a_real_kill_loses_the_line_of_a_recent_nack(is_real, step, at_s, i
     assert ("repeats_have_reasons" in rules) == is_broken
 
 
-@pytest.mark.parametrize(
-    ("has_timed_out", "outages", "is_broken"),
-    [(True, [[0, 0, 12]], False), (False, [[0, 0, 12]], True), (True, [], True)],
-)
-def test_a_commit_that_times_out_in_an_outage_interrupts_its_job(has_timed_out, outages, is_broken):
+def test_an_outage_does_not_interrupt_a_living_workers_job():
     reasons = [
         parse(12, "jobs will run again: reason=interrupted topic=t group=g count=1 ids='a.0'")
     ]
-    program, history = case([(A, 1), (A, 12)], reasons=reasons, outages=outages)
-    vars(history.calls[0]).update(has_failed=True, has_commit_timed_out=has_timed_out)
-    assert ("repeats_have_reasons" in broken(program, history)) == is_broken
+    program, history = case([(A, 1), (A, 12)], reasons=reasons, outages=[[0, 0, 12]])
+    history.calls[0].has_failed = True
+    assert "repeats_have_reasons" in broken(program, history)
 
 
 @pytest.mark.parametrize(

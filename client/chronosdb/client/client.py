@@ -1145,7 +1145,7 @@ class Client:
         membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
         self._inboxes.append(inbox)
-        sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
+        sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership, inbox)
         reporting = Reporting.of(
             self._reports, self._running, self._cluster.client_name, options, membership
         )

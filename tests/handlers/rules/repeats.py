@@ -153,7 +153,7 @@ def _justified(view, earlier, later):
     is_lost = view.may_have_lost_lease(earlier)
     was_frozen = is_lost and overlap(life.stalls, *span)
     is_unsettled = overlap([*view.around.unsettled, *view.around.splits], *span)
-    is_given_up = life.plan.kind == "webhook" or earlier.has_commit_timed_out
+    is_given_up = life.plan.kind == "webhook"
     is_cut_short = is_dead and earlier.end_s == life.left_s
     is_overdue = earlier.end_s >= earlier.start_s + life.plan.timeout_s
     fits = {

@@ -39,6 +39,7 @@ class Chunk:
         "attempts",
         "batch",
         "claiming",
+        "committing",
         "end",
         "handed",
         "has_moved",
@@ -127,6 +128,8 @@ class Chunk:
         self.returned: set[int] = set()
         #: The events whose inner transaction or `with` block broke off. No outer block acks them.
         self.aborted: frozenset[int] = frozenset()
+        #: The events whose transactions wait for their commits.
+        self.committing: frozenset[int] = _NONE
         #: The events whose stop was requested. Each joins `aborted` once its handler learns of that.
         self.stopping: frozenset[int] = _NONE
         #: When events started, by the index of the first of each batch. Other threads may add to it.

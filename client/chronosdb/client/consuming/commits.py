@@ -6,23 +6,25 @@ by itself, so that one lost lease or stuck target does not fail the others.
 
 from array import array
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
 import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.consuming.attachment import Attachment, Source, SubscriptionOptions
 from chronosdb.client.consuming.chunk import SETTLED, Slice
+from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
+from chronosdb.client.runtime.log import log
 from chronosdb.client.transaction import EffectList, warn_of_dropped
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
@@ -44,8 +46,15 @@ _MERGED_BYTES: Final = 1024 * 1024
 _REFUSALS: Final = (AuthError, Conflict, InvalidArgument, NotFound, Overloaded)
 
 
-#: A connection, a partition, and `Commit.is_early`.
-_Key: TypeAlias = tuple[Attachment, Source, bool | None]
+class _Lane(NamedTuple):
+    """What the transactions of one request share."""
+
+    attachment: Attachment
+    source: Source
+    #: See `Commit.is_early`.
+    is_early: bool | None
+    #: Whether the request is repeated beyond the client's timeout, as an ack is.
+    insists: bool
 
 
 class _Refused(Exception):
@@ -79,20 +88,26 @@ class CommitSender:
     ids: IdGenerator
     options: SubscriptionOptions
     membership: Membership
+    inbox: Inbox
     #: The requests that wait to be sent, by connection and partition. Invariant: each queue has a
     #: task that runs `_drain`.
-    _queues: dict[_Key, deque[_Merged]] = field(default_factory=dict)
+    _queues: dict[_Lane, deque[_Merged]] = field(default_factory=dict)
 
     async def commit(
-        self, slices: Sequence[Slice], effects: EffectList, *, is_early: bool | None = False
+        self,
+        slices: Sequence[Slice],
+        effects: EffectList,
+        *,
+        is_early: bool | None = False,
+        insists: bool = False,
     ) -> m.Committed:
         """Commit the ack of deliveries together with effects; see `Delivery.transaction`."""
         if self.cluster.closed:
             raise client_closed()
-        key = slices[0].chunk.attachment, slices[0].chunk.source, is_early
-        if (queue := self._queues.get(key)) is None:
-            queue = self._queues[key] = deque()
-            self.tasks.start_soon(self._drain, key)
+        lane = _Lane(slices[0].chunk.attachment, slices[0].chunk.source, is_early, insists)
+        if (queue := self._queues.get(lane)) is None:
+            queue = self._queues[lane] = deque()
+            self.tasks.start_soon(self._drain, lane, queue)
         if not queue or not queue[-1].fits(effects):
             queue.append(_Merged())
         merged = queue[-1]
@@ -105,30 +120,31 @@ class CommitSender:
             del merged.parts[effects]
         if isinstance(merged.outcome, m.Failed):
             raise to_error(merged.outcome)
-        return merged.outcome or await self._send(
-            {effects: slices}, is_early=is_early, is_merged=False
-        )
+        return merged.outcome or await self._send({effects: slices}, lane, None)
 
-    async def _drain(self, key: _Key) -> None:
+    async def _drain(self, lane: _Lane, queue: deque[_Merged]) -> None:
         """Send one queue's requests one at a time. New commits merge while they wait."""
-        queue = self._queues[key]
         try:
             while queue:
                 merged = queue.popleft()
-                await self._send_merged(merged, is_early=key[2])
+                await self._send_merged(merged, lane, queue)
                 if isinstance(merged.outcome, m.Failed):
-                    # Wake the remaining callers to send their own requests. In an outage, they
-                    # would otherwise wait for one timeout after another.
                     return
         finally:
-            for merged in self._queues.pop(key):
-                merged.done.set()
+            self._disband(lane, queue)
 
-    async def _send_merged(self, merged: _Merged, *, is_early: bool | None) -> None:
+    def _disband(self, lane: _Lane, queue: deque[_Merged]) -> None:
+        """Wake a queue's callers to send their own requests, so that a stuck one delays no other."""
+        if self._queues.get(lane) is queue:
+            del self._queues[lane]
+        while queue:
+            queue.popleft().done.set()
+
+    async def _send_merged(self, merged: _Merged, lane: _Lane, queue: deque[_Merged]) -> None:
         """Send a merged request, and wake its callers with the outcome."""
         try:
             if merged.parts:
-                merged.outcome = await self._send(merged.parts, is_early=is_early, is_merged=True)
+                merged.outcome = await self._send(merged.parts, lane, queue)
         except _Refused, LeaseLost:
             merged.outcome = None
         except ChronosError as error:
@@ -140,9 +156,11 @@ class CommitSender:
             merged.done.set()
 
     async def _send(
-        self, parts: Mapping[EffectList, Sequence[Slice]], *, is_early: bool | None, is_merged: bool
+        self, parts: Mapping[EffectList, Sequence[Slice]], lane: _Lane, queue: deque[_Merged] | None
     ) -> m.Committed:
         """Send one commit with retries. All attempts have the same id, so it is applied once.
+
+        A merged request has the `queue` of those that wait for it.
 
         If the retries outlast the topic's dedup window, the node may have forgotten the id. A lost
         lease then proves nothing, so it is reported as a Timeout.
@@ -169,18 +187,23 @@ class CommitSender:
             fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
             try:
                 reply = connection.send_request(
-                    lambda n: m.Commit(n, *fields, leases, token, effects, is_early, results)
+                    lambda n: m.Commit(n, *fields, leases, token, effects, lane.is_early, results)
                 )
                 return await cluster.response(where, connection, reply, m.Committed)
             except _REFUSALS:
                 # Only a refusal of the first attempt proves that nothing was committed. Before a
                 # later one, an earlier attempt may have succeeded.
-                if is_merged and attempts == 1:
+                if queue is not None and attempts == 1:
                     raise _Refused from None
                 raise
 
+        def goes_on() -> bool:
+            if queue is not None:
+                self._disband(lane, queue)
+            return lane.insists and bool(parts)  # A merged request loses the callers that leave.
+
         try:
-            return warn_of_dropped(await self.membership.retry(attempt))
+            return warn_of_dropped(await self._repeat(attempt, goes_on))
         except LeaseLost as error:
             took_s = anyio.current_time() - began_s
             if attempts > 1 and took_s * 1000 >= error.details.get("dedup_window_ms", inf):
@@ -190,6 +213,22 @@ class CommitSender:
                     " is delivered again unless it was committed"
                 ) from None
             raise
+
+    async def _repeat(
+        self, attempt: Callable[[], Awaitable[m.Committed]], goes_on: Callable[[], bool]
+    ) -> m.Committed:
+        """Retry a commit, and ask `goes_on` each time that the client's timeout has passed."""
+        has_warned = False
+        while True:
+            try:
+                return await self.membership.retry(attempt)
+            except ChronosError as error:
+                has_left = self.cluster.closed or self.inbox.ended
+                if not error.retryable or has_left or not goes_on():
+                    raise
+                if not has_warned:
+                    log.warning("a commit was not confirmed, and is repeated: %r", error)
+                has_warned = True
 
     async def _route(
         self, slices: Sequence[Slice], where: Partition

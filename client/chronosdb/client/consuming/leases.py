@@ -105,7 +105,11 @@ class Leases:
         """Return the indices of the started events whose leases are still being renewed."""
         limits_s = self._by_chunk[chunk].limits_s
         started = chunk.running - (chunk.reserved - chunk.pinned)
-        return [i for i in chunk.held() if i in started and now_s < limits_s.get(i, math.inf)]
+        return [
+            i
+            for i in chunk.held()
+            if i in started and (now_s < limits_s.get(i, math.inf) or i in chunk.committing)
+        ]
 
     def remaining(self, chunk: Chunk, now_s: float) -> Iterator[tuple[int, float]]:
         """Yield (index, seconds) for each held event of a chunk whose lease has time left.
@@ -191,7 +195,9 @@ class Leases:
             runtime_s = RUNTIME_TIMEOUTS * chunk.lease_s
         for index in chunk.held():
             left_s = 0.0
-            if index in chunk.running:
+            if index in chunk.committing and index in chunk.running:
+                left_s = chunk.lease_s  # An outage may hold up its commit for any time.
+            elif index in chunk.running:
                 left_s = lease.limits_s.setdefault(index, now_s + runtime_s) - now_s
             if index not in lease.reported:
                 left_s = max(left_s, lease.taken_s + chunk.lease_s - now_s, 0.0)

@@ -52,7 +52,7 @@ class Transactor:
 
         async def commit(effects: EffectList) -> m.Committed:
             try:
-                result = await self.sender.commit(slices, effects)
+                result = await self._commit(slices, effects, insists=settler.supervised)
             except BaseException as error:
                 if isinstance(error, ChronosError) and (
                     error.retryable or isinstance(error, LeaseLost)
@@ -68,6 +68,18 @@ class Transactor:
 
         is_one_job = len(slices) == 1 and len(slices[0].indices) == 1
         return TransactionBlock(self.seams, commit, abort, takes_result=is_one_job)
+
+    async def _commit(
+        self, slices: Sequence[Slice], effects: EffectList, *, insists: bool
+    ) -> m.Committed:
+        """Commit. A worker `insists`, so that an outage does not repeat its job (I31)."""
+        chunk = slices[0].chunk
+        own = frozenset(slices[0].indices)
+        chunk.committing |= own
+        try:
+            return await self.sender.commit(slices, effects, insists=insists)
+        finally:
+            chunk.committing -= own
 
     def _release(self, slices: Sequence[Slice]) -> None:
         for part in slices:

@@ -211,11 +211,16 @@ class Consumer:
         while True:
             now_s = self._now()
             next_s = now_s + self._handler.timeout_s
-            for slot, deadline_s in self._running.items():
+            for slot, deadline_s in list(self._running.items()):
                 if deadline_s > now_s:
                     next_s = deadline_s
                     break
-                if not slot.cause:
+                if slot.cause:
+                    continue
+                if slot.event is not None and _is_committing(slot.event):
+                    del self._running[slot]  # It waits for the nodes, which is not its fault.
+                    self._running[slot] = now_s + self._handler.timeout_s
+                else:
                     slot.expire(now_s)
             await anyio.sleep_until(next_s)
 
@@ -302,6 +307,10 @@ class Consumer:
                 await event.dead_letter(reason, error=traced)
             else:
                 await event.nack(delay, reason, counts=counts, error=traced)
+
+
+def _is_committing(event: Delivery) -> bool:
+    return event._index in event._chunk.committing  # noqa: SLF001 - not public
 
 
 def _outcome(slot: Slot, event: Delivery) -> Outcome | None:
