@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from chronosdb.client import Conflict, InvalidArgument, Timeout, Worker
+from chronosdb.client import Conflict, Delivery, InvalidArgument, Overloaded, Timeout, Worker
 from chronosdb.node.fired import running
 from chronosdb.node.partition.stored import records
 from chronosdb.wal import OutOfRange
@@ -420,3 +420,72 @@ async def test_a_report_after_the_close_of_its_client_is_logged_and_acks_nothing
     await trio.sleep(1)
     assert (await outcome(db)).result is None
     assert "the client is closed" in caplog.text
+
+
+async def fill_disk_behind(node, raw, db, names):
+    """Queue some jobs, and leave only the reserve, of which the logs may use 768 KB."""
+    await db.create_group("t", "g", mode="shared")
+    await queue_up(db, names)
+    node.leave_free(1100 * KB)
+    await fill_up(raw)
+    node.leave_free(1023 * KB)
+
+
+FULL = SMALL | {"disk_reserve_bytes": 1024 * KB}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["report", "transaction"])
+async def test_jobs_with_results_drain_a_full_disk(autojump_clock, how, caplog):
+    async with topic_broker(autojump_clock, **FULL) as (node, raw), node.library() as db:
+        await fill_disk_behind(node, raw, db, names := [str(n) for n in range(100)])
+        async with consume(db, credits=10) as events:
+            for _ in names:
+                await succeed(event := await anext(events), event.message_id * 1000, how)
+        for name in names:
+            assert (await outcome(db, name)).result == name * 1000
+        with pytest.raises(Overloaded, match="no disk space"):
+            await db.publish("t", b"x" * 20 * KB)
+    assert "stories lack" not in caplog.text
+
+
+@pytest.mark.long
+async def test_early_acks_drain_a_full_disk(autojump_clock):
+    async with topic_broker(autojump_clock, **FULL) as (node, raw), node.library() as db:
+        await fill_disk_behind(node, raw, db, names := [str(n) for n in range(200)])
+        with trio.fail_after(5):
+            async with consume(db, credits=1) as events:
+                for _ in names:
+                    assert await (await anext(events)).start(ack=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["report", "transaction"])
+async def test_large_results_wait_for_space_and_leave_room_for_other_endings(autojump_clock, how):
+    worker = Worker()
+    starts = []
+
+    @worker.handler("t", group="g", concurrency=20)
+    async def export(event: Delivery):
+        starts.append(event.message_id)
+        await succeed(event, "x" * 100 * KB, how)
+
+    async with topic_broker(autojump_clock, **FULL) as (node, raw), node.library() as db:
+        await db.create_group("t", "other", mode="shared")
+        await fill_disk_behind(node, raw, db, names := [str(n) for n in range(20)])
+        async with worker.running(db):
+            await trio.sleep(60)
+            outcomes = [(await db.story("t", name)).of("g") for name in names]
+            assert {(one.status, one.result is None) for one in outcomes} <= {
+                ("succeeded", False),
+                ("running", True),
+            }
+            assert sum(one.status == "succeeded" for one in outcomes) < 6
+            async with db.consume("t", group="other", mode="shared") as events:
+                for _ in names:
+                    await succeed(await anext(events), "x" * 4000, how)
+            assert (await db.group("t", "other")).lag == 0
+            node.leave_free(10_000 * KB)
+            for name in names:
+                assert (await db.wait("t", name, timeout=30)).of("g").result == "x" * 100 * KB
+    assert sorted(starts) == sorted(names)

@@ -868,7 +868,16 @@ class Log(ReadableLog):
                     raise DiskFull(f"no space for {nbytes} bytes in a new segment: free disk space")
                 segment = self._roll(segment) if self.end_lsn > segment.base_lsn else segment
                 segment.widen(nbytes)
-            segment.reserve(nbytes, lambda: self.spendable(emergency=emergency))
+            segment.reserve(nbytes, lambda: self._allocatable(nbytes if emergency else 0))
+
+    def _allocatable(self, urgent_bytes: int) -> int:
+        """Return how much an allocation may take. Of the reserve, that is only what it needs now.
+
+        Other logs could not use the rest, and this one would give it to ordinary writes.
+        """
+        free = self.spendable(emergency=False)
+        reserve = self.options.disk_reserve_bytes - self.options.disk_floor_bytes
+        return max(free, min(free + reserve, urgent_bytes))
 
     def _open_segment(self, base_lsn: int) -> SegmentWriter:
         path = layout.segment_path(self.directory, base_lsn)

@@ -12,11 +12,11 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from chronosdb.common.advice import SEE_STATUS
 from chronosdb.common.json_payload import check_json_text
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
 from chronosdb.node.fired.outcomes import MarkReader, deciding_mark, settled_state
+from chronosdb.node.fired.result_room import ResultRoom
 from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
@@ -61,19 +61,25 @@ class Reports:
         self._broker = broker
         self._consumers = consumers
         self._running = running
+        self.room = ResultRoom()
 
     async def take(self, leader: Partition, request: m.Report) -> m.Done:
         """Record how a worker's attempts have ended. A deleted group needs no report."""
-        has_space = leader.history().log.has_space()
-        if not has_space and any(one.result_json for one in request.attempts):
-            raise Overloaded(f"no disk space for a job's result; {SEE_STATUS}")
-        if request.group in leader.groups:
-            report = _Report(leader, self._opened(leader, request), request)
+        if request.group not in leader.groups:
+            return m.Done(NO_REQUEST)
+        log = leader.history().log
+        group = self._opened(leader, request)
+        has_details = group.keeps_history or any(
+            one.reason or one.error for one in request.attempts
+        )
+        warning = "the node's disk is full" if has_details and not log.has_space() else ""
+        with self.room.taken(log, [one.result_json for one in request.attempts]):
+            report = _Report(leader, group, request)
             await report.pass_on()
             await report.read_marks()
             self._running.note(leader, request.group, report.worker, report.own)
             await await_callback_in_time(report.write)
-        return m.Done(NO_REQUEST, "" if has_space else "the node's disk is full")
+        return m.Done(NO_REQUEST, warning)
 
     async def notes_of_commit(
         self, leader: Partition, group: Group, member: Member, request: m.Commit, *, is_early: bool
@@ -209,8 +215,10 @@ class _Report:
                 return None
         host = self._group.host
         # An erasure withdraws its events, and removes only the texts that precede it (I25).
-        if host.withdrawn(*_run(one)) or not host.committer.has_space():
+        if host.withdrawn(*_run(one)):
             one = replace(one, reason="", error=None, result_json="")
+        elif (one.reason or one.error) and not host.committer.has_space():
+            one = replace(one, reason="", error=None)
         note = _note(self._group.name, self.worker, one)
         if marks is not None and self._is_outranked(one, marks):
             return replace(note, outcome="") if one.ended_as in FAILED_OUTCOMES else None

@@ -83,9 +83,10 @@ class TransactionOperations(BaseSession):
                 self._backend.running.follow(leader)
 
         inputs = Inputs(group, runs, are_leased, settled, notes)
-        return await self._backend.transactions.commit(
-            leader, request.token, inputs, request.effects
-        )
+        with self._backend.reports.room.taken(leader.history().log, request.results.values()):
+            return await self._backend.transactions.commit(
+                leader, request.token, inputs, request.effects
+            )
 
     @operation(Action.PUBLISH, on_session, m.Transact, _of_effects)
     async def transact(

@@ -642,11 +642,13 @@ class Committer:
         `_save_space` or `_split` decides what to try next.
         """
         appended = partial(self._appended, group)
+        # A transaction that only acks is synced like any other, but may use the reserve.
+        adds_work = group.has_effects and any(one.sheddable for one in self._cycle.proposals)
         try:
             written = await self._writer.write(
                 group.drafts,
                 group.nbytes,
-                emergency=not (group.published or group.has_effects),
+                emergency=not (group.published or adds_work),
                 must_sync=must_sync,
                 # Followers get the records before this node's own fsync begins.
                 before_sync=None if self._replication is None else appended,

@@ -146,8 +146,8 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         self._reads: Reads = {}
         # Without effects this is just an ack. A full disk must accept it, because acks let space be
         # freed.
+        self.sheddable = bool(transaction.effects)
         notes = transaction.inputs.notes if transaction.inputs else ()
-        self.sheddable = bool(transaction.effects) or any(note.result for note in notes)
         effects = {} if isinstance(transaction.effects, ChronosError) else transaction.effects
         self._local = effects.get(here)
         self._remote = [
