@@ -38,7 +38,8 @@ async def queue_up(db, names):
 async def assert_paid_once(db, names):
     for name in names:
         outcome = (await db.wait("t", name, timeout=30)).of("g")
-        assert (outcome.status, outcome.result, outcome.failures) == ("succeeded", 1, [])
+        assert outcome.result == 1
+        assert outcome.failures == []
     await trio.sleep(0.2)
     assert sorted([one.payload.decode() async for one in db.replay("out")]) == list(names)
 

@@ -89,8 +89,7 @@ class Chunk:
         self.sent_ms = message.sent_ms
         #: The group's generation. Acks carry it, so that they do not count after a group reset.
         self.since_ms = message.since_ms
-        #: When the group was created or last reset.
-        self.reset_ms = getattr(message, "reset_ms", 0) or message.since_ms
+        self.reset_ms = getattr(message, "reset_ms", 0) or message.since_ms  #: Or its creation.
         self.source = Source(message.partition, message.since_ms)
         self.positions = checked_column("positions", message.positions, count)
         self.offsets = checked_column("offsets", message.offsets, count)
@@ -128,8 +127,7 @@ class Chunk:
         self.returned: set[int] = set()
         #: The events whose inner transaction or `with` block broke off. No outer block acks them.
         self.aborted: frozenset[int] = frozenset()
-        #: The events whose transactions wait for their commits.
-        self.committing: frozenset[int] = _NONE
+        self.committing: frozenset[int] = _NONE  #: The events that wait for their commits.
         #: The events whose stop was requested. Each joins `aborted` once its handler learns of that.
         self.stopping: frozenset[int] = _NONE
         #: When events started, by the index of the first of each batch. Other threads may add to it.
