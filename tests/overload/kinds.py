@@ -61,7 +61,11 @@ CANCELLING = {
     "WithdrawRunning": _cancel(m.WithdrawRunning),
     "CancelMany": lambda topic, name: m.CancelMany(0, topic, 0, [(name.encode(), None)]),
 }
-NEW_WORK = STORING | CANCELLING
+#: The id of a cancelled event in every topic.
+ENDED = "ended"
+#: The new work that changes nothing.
+WAITING = {"AwaitEnd": lambda topic, _name: m.AwaitEnd(0, topic, 0, ENDED.encode())}
+NEW_WORK = STORING | CANCELLING | WAITING
 
 
 def _run(position, *more):

@@ -15,7 +15,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_TIME_MS
 from tests.overload.clients import CLIENTS, HELD_JOBS
 from tests.overload.history import Request
-from tests.overload.kinds import CANCELLING, CHORES, JOBS, batch_of
+from tests.overload.kinds import CANCELLING, CHORES, ENDED, JOBS, WAITING, batch_of
 from tests.overload.processor import Processor
 from tests.overload.programs import KINDS, LENGTH_S, TOPICS, USERS, Source
 from tests.overload.wires import Poller, Port, Ports, Wire
@@ -64,6 +64,8 @@ class _World:
         for topic in (*TOPICS, JOBS):
             await self._admin.create_topic(topic)
             await self._admin.get("none", topic=topic)
+            await self._admin.call(m.Publish, topic, 0, batch_of(ENDED))
+            await self._admin.call(m.Change, topic, 0, ENDED.encode(), None)
         await self._admin.publish(*(event(f"job-{n}") for n in range(HELD_JOBS)), topic=JOBS)
 
     async def stop(self):
@@ -135,7 +137,7 @@ class _World:
         for one in requests:
             if one.kind in CANCELLING:
                 one.has_effect = one.name not in offsets
-            elif one.kind not in CHORES and one.kind != "Hello":
+            elif one.kind not in CHORES | WAITING and one.kind != "Hello":
                 one.offset = offsets.get(one.name)
                 one.has_effect = one.offset is not None
 

@@ -191,6 +191,9 @@ class GetStory(PartitionRequest[StoryReply], frozen=True, array_like=True, tag=3
 class AwaitEnd(GetStory, frozen=True, array_like=True, tag=854):
     """Request an event's story as soon as that `has_ended`, however long that takes."""
 
+    when_busy = "waits"  # type: ignore[assignment]
+    effort = 4
+
 
 class StopWaiting(Message, frozen=True, array_like=True, tag=855):
     """Have the `AwaitEnd` with the request number `wait` fail with Timeout. There is no response."""

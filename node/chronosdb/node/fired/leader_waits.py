@@ -37,6 +37,8 @@ _READERS: Final = 32
 _RECHECK_S: Final = 600.0
 #: Nor does one tell when a job that has run beyond its expiry is released.
 _OVERDUE_S: Final = 1.0
+#: How often a waiter whose step has not ended checks that its leader still leads.
+_BUSY_S: Final = 2.0
 #: The least time between two searches for the waiters whose time has come.
 _SWEEP_S: Final = 0.1
 
@@ -81,7 +83,7 @@ class LeaderWaits:
         self._watches: dict[Partition, Watch] = {}
         self._queue: deque[_Wait] = deque()
         self._readers = 0
-        #: When each sleeping waiter takes its next step at the latest.
+        #: When each waiter is resumed at the latest.
         self._deadlines_s: dict[_Wait, float] = {}
         self._timer = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
@@ -96,7 +98,7 @@ class LeaderWaits:
                         await trio.sleep_forever()
                     now_s = trio.current_time()
                     for wait in [one for one, at_s in self._deadlines_s.items() if at_s <= now_s]:
-                        self._wake(wait)
+                        self._resume(wait)
                     next_s = max(now_s + _SWEEP_S, min(self._deadlines_s.values(), default=inf))
                     self._timer = trio.CancelScope(deadline=next_s)
             finally:
@@ -118,7 +120,7 @@ class LeaderWaits:
         """
         self.check_room()
         self.count += 1
-        wait = _Wait(leader, request, then, self._wake)
+        wait = _Wait(leader, request, then, self._resume)
         if (short := ShortWait.of(leader, request)) is None:
             self._wake(wait)
         else:
@@ -130,7 +132,7 @@ class LeaderWaits:
     def _after_short(self, wait: _Wait, story: m.StoryReply | None) -> None:
         if story is None:
             self._unwatch(wait)
-            self._wake(wait)
+            self._resume(wait)
         else:
             self._end(wait, story)
 
@@ -157,8 +159,20 @@ class LeaderWaits:
             if answer is not None:
                 then(answer)
 
+    def _resume(self, wait: _Wait) -> None:
+        """Wake a waiter. If its leader has stopped, fail it without a step, which may need the disk."""
+        if wait.leader.leads:
+            self._wake(wait)
+        else:
+            self._deadlines_s.pop(wait, None)
+            self._end(wait, _stopped(wait.leader))
+
+    def _sleep(self, wait: _Wait, seconds: float) -> None:
+        self._deadlines_s[wait] = at_s = trio.current_time() + seconds
+        self._timer.deadline = min(self._timer.deadline, at_s)
+
     def _wake(self, wait: _Wait) -> None:
-        self._deadlines_s.pop(wait, None)
+        self._sleep(wait, _BUSY_S)
         if wait.is_busy:
             wait.is_woken = True
         elif self._nursery is None:
@@ -183,8 +197,7 @@ class LeaderWaits:
             elif wait.is_woken or result <= 0:
                 self._wake(wait)
             else:
-                self._deadlines_s[wait] = at_s = trio.current_time() + result
-                self._timer.deadline = min(self._timer.deadline, at_s)
+                self._sleep(wait, result)
             if self._queue:
                 await trio.lowlevel.checkpoint()
         self._readers -= 1
@@ -238,8 +251,8 @@ class LeaderWaits:
     async def _time_left_s(self, wait: _Wait) -> float:
         """Return for how long a job cannot end without a record, which is 0 if it may have ended."""
         leader = wait.leader
-        if leader.stopping or not leader.deliveries.holds.may_send():
-            raise Overloaded(f"topic {leader.id.topic!r} stopped here during a wait; try again")
+        if not leader.leads:
+            raise _stopped(leader)
         if (group := wait.group) is not None and group not in leader.groups:
             if wait.has_seen_group:
                 raise NotFound(f"group {group!r} was deleted during the wait")
@@ -247,6 +260,10 @@ class LeaderWaits:
         wait.has_seen_group = group in leader.groups
         left_ms = inf if wait.position is None else wait.expires_ms - self._clock.now_ms()
         return 0.0 if _is_settled(leader, wait) else min(left_ms / 1000, _RECHECK_S)
+
+
+def _stopped(leader: Partition) -> Overloaded:
+    return Overloaded(f"topic {leader.id.topic!r} stopped here during a wait; try again")
 
 
 def _is_settled(leader: Partition, waiter: Waiter) -> bool:

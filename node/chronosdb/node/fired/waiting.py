@@ -1,13 +1,15 @@
 """Waits for a job's end on behalf of a client that cannot choose its node.
 
 If another node leads the partition, this one asks it to send word, so that no request stays open
-between the two.
+between the two. The leader repeats its word until that is confirmed. A lost connection or a new leader
+ends the wait without it, and the caller then reads the story again.
 """
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import count
+from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -20,12 +22,21 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.task_messages import NoteEnd, WatchEnd
+from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
+
+
+class _Term(NamedTuple):
+    topic: str
+    partition: int
+    #: -1 if the partition is gone.
+    epoch: int = -1
+    leader: str | None = None
 
 
 class Waits:
@@ -39,12 +50,13 @@ class Waits:
         self._fanout = fanout
         self._life = env.life
         self.local = LeaderWaits(broker, stories, env.clock)
-        #: The waits on other nodes: by topic, partition and its epoch, and then by their number.
-        self._remote: dict[tuple[str, int, int], dict[int, Signal]] = {}
+        #: The waits on other nodes: by their leader's term, and then by their number.
+        self._remote: dict[_Term, dict[int, Signal]] = {}
         self._numbers = count()
         self._nursery: trio.Nursery | None = None
         broker.router.serve(WatchEnd, self._watch_for_peer)
         fanout.serve(NoteEnd, self._note_end)
+        fanout.watch_losses(self._wake_waits_on)
 
     async def run(self) -> None:
         """Host other nodes' waits, and end this node's when their leaders change, until cancelled."""
@@ -54,11 +66,17 @@ class Waits:
             try:
                 while True:
                     await self._metadata.changed.wait()
-                    for place, signals in self._remote.items():
-                        for signal in signals.values() if place != self._term(*place[:2]) else ():
-                            signal.set()
+                    self._wake(lambda term: term != self._term(term.topic, term.partition))
             finally:
                 self._nursery = None
+
+    def _wake_waits_on(self, node: str) -> None:
+        self._wake(lambda term: term.leader == node)
+
+    def _wake(self, is_chosen: Callable[[_Term], bool]) -> None:
+        for term in filter(is_chosen, self._remote):
+            for signal in self._remote[term].values():
+                signal.set()
 
     async def _await_here(self, leader: Partition, request: m.GetStory) -> None:
         """Wait on a partition that this node leads. Raises the errors of `LeaderWaits.begin`."""
@@ -107,11 +125,11 @@ class Waits:
         finally:
             self.local.count -= 1
 
-    def _term(self, topic: str, partition: int) -> tuple[str, int, int]:
-        """Return a partition with its leader's epoch, which is -1 if it is gone."""
+    def _term(self, topic: str, partition: int) -> _Term:
         info = self._metadata.view.topics.get(topic)
-        exists = info is not None and partition < info.partitions
-        return topic, partition, info.epochs[partition] if info and exists else -1
+        if info is None or partition >= info.partitions:
+            return _Term(topic, partition)
+        return _Term(topic, partition, info.epochs[partition], info.leaders[partition])
 
     async def _watch_for_peer(self, leader: Partition, request: WatchEnd) -> m.Done:
         async def wait() -> None:
@@ -120,14 +138,24 @@ class Waits:
                     await self._await_here(leader, request.story)
                 except ChronosError as error:  # The peer meets it again, or asks anew.
                     drop_frames(error)
-                with suppress(ChronosError):
-                    note = NoteEnd(request.topic, request.partition, request.number)
-                    await self._fanout.request(request.node, note, m.Done, bundled=True)
+                await self._send_word(request)
 
         self.local.check_room()
         assert self._nursery is not None
         self._nursery.start_soon(wait)
         return m.Done(NO_REQUEST)
+
+    async def _send_word(self, request: WatchEnd) -> None:
+        note = NoteEnd(request.topic, request.partition, request.number)
+        backoff = Backoff(0.5, 8)
+        while True:
+            try:
+                await self._fanout.request(request.node, note, m.Done, bundled=True)
+            except ChronosError as error:
+                drop_frames(error)
+            else:
+                return
+            await trio.sleep(backoff.next_s())
 
     async def _note_end(self, _node: str, note: NoteEnd) -> m.Done:
         signals = self._remote.get(self._term(note.topic, note.partition), {})

@@ -114,7 +114,7 @@ class Watch:
         return chain.from_iterable(self._by_offset.values())
 
     def _after_commit(self) -> None:
-        if self._leader.stopping or not self._leader.deliveries.holds.may_send():
+        if not self._leader.leads:
             self._tell(self._all(), None)
         while self._concerned:
             self._concerned.popitem()[0].after_commit()

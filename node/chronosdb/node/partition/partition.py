@@ -387,6 +387,11 @@ class Partition:
         return self._log.stored_bytes
 
     @property
+    def leads(self) -> bool:
+        """Whether no other node can have taken over, and this one means to go on."""
+        return not self._stopping and self.deliveries.holds.may_send()
+
+    @property
     def stopping(self) -> bool:
         """Whether the partition was told to shut down or to step down as leader.
 

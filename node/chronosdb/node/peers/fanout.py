@@ -61,6 +61,11 @@ class Fanout:
         known = self._view().nodes.get(node)
         return known is None or not known.has_left
 
+    def watch_losses(self, on_lost: Callable[[str], None]) -> None:
+        """See `RpcEndpoint.watch_losses`."""
+        if self._calls is not None:
+            self._calls.watch_losses(on_lost)
+
     def serve[Q: m.Message](
         self, kind: type[Q], handler: Callable[[str, Q], Awaitable[m.Message]]
     ) -> None:

@@ -85,9 +85,12 @@ class RpcEndpoint:
         self._in_flight: dict[str, int] = {}
         self._nursery: trio.Nursery | None = None
         peers.handle(Channel.CALLS, self._receive)
-        peers.watch(lambda _: None, self._lost)
-        # Responses sent before the peer reconnected may have been lost.
-        peers.watch_inbound(self._lost)
+        self.watch_losses(self._lost)
+
+    def watch_losses(self, on_lost: Callable[[str], None]) -> None:
+        """Call `on_lost` with a peer's name whenever messages to or from it may have been lost."""
+        self._peers.watch(lambda _: None, on_lost)
+        self._peers.watch_inbound(on_lost)
 
     def serve(self, name: str, method: Method) -> None:
         """Register `method(peer, body)` as the handler of requests called `name`."""

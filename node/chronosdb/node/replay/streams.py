@@ -232,7 +232,7 @@ class _LeaderStream(_Stream):
                 unfollow()
 
     async def _wait_for_commit(self) -> None:
-        if self._partition.stopping or not self._partition.deliveries.holds.may_send():
+        if not self._partition.leads:
             # Without the node lease, another node may already have taken over.
             raise NotLeader(f"this node no longer leads {self._name}; resume on the new leader")
         await self._wake.wait()

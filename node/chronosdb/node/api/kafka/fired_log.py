@@ -106,8 +106,8 @@ class FiredLog:
         self._partition.counters.fetched_bytes += nbytes
 
     def has_changed(self, position: int) -> bool:
-        """Tell whether an event has fired at `position`, or this node has stopped leading."""
-        return self._partition.end_position > position or self._partition.stopping
+        """Tell whether an event has fired at `position`, or this node may have stopped leading."""
+        return self._partition.end_position > position or not self._partition.leads
 
     def follow(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call `listener` after every commit, until the returned function is called."""

@@ -375,8 +375,8 @@ class Committer:
         self._refusal = error
         self._schedule()
         self.replicated()
-        # Refuse the requests in a callback, because the task may be waiting for a disk that hangs.
-        self._loop.senders.soon(partial(self._refuse_unanswered, error))
+        # Use a callback, because the task may be waiting for a disk that hangs.
+        self._loop.senders.soon(partial(self._release_callers, error))
 
     def replicated(self) -> None:
         """Schedule the responses that the followers' progress may now allow."""
@@ -522,6 +522,12 @@ class Committer:
         self._deferred.clear()
         unanswered = [*self._cycle.take(), *deferred, *self._queue.take_all()]
         self._answers.refuse(unanswered, copy_error(error))
+
+    def _release_callers(self, error: ChronosError) -> None:
+        """Refuse every open proposal, and let the readers that wait for a commit leave."""
+        self._refuse_unanswered(error)
+        for listener in list(self.listeners):
+            listener()
 
     def _close(self, error: ChronosError) -> None:
         """Fail all open proposals, and any requested deletion of segments, with `error`."""
