@@ -7,11 +7,11 @@ from chronosdb.client import Delivery, Worker
 
 
 @pytest.mark.parametrize(
-    ("options", "runs", "warnings"),
-    [({}, 1, 1), ({"replace": True}, 3, 0), ({"message_id": None}, 3, 0)],
+    ("options", "runs", "fails"),
+    [({}, 2, True), ({"replace": True}, 3, False), ({"message_id": None}, 3, False)],
 )
 @pytest.mark.parametrize("key", [None, "k"])
-async def test_the_timer_goes_on_or_warns(chronos_broker, caplog, *, key, options, runs, warnings):
+async def test_the_timer_goes_on_or_fails(chronos_broker, caplog, *, key, options, runs, fails):
     seen = []
     worker = Worker()
 
@@ -28,4 +28,4 @@ async def test_the_timer_goes_on_or_warns(chronos_broker, caplog, *, key, option
         async with worker.running(db):
             await trio.sleep(2.5)
     assert len(seen) == runs
-    assert caplog.text.count("pass replace=True") == warnings
+    assert ("pass replace=True" in caplog.text) == fails

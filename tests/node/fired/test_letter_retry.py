@@ -192,7 +192,7 @@ async def test_the_headers_of_a_letter_cannot_redirect_a_redrive(db):
 
 
 async def test_a_redrive_keeps_the_due_time_of_a_failed_effect(node, db):
-    await db.publish("t", b"old", message_id="a")
+    await db.publish("t", b"old", message_id="a", after=0.5)
     due_ms = node.now_ms + 3_600_000
     async with db.transaction(id="1") as tx:
         tx.publish("t", b"new", message_id="a", at=due_ms)
