@@ -35,7 +35,7 @@ class Cursor:
         assert 0 <= low <= POSITION_MAX
         #: The positions that the group has to settle. Only `step_over` changes it.
         self.visible = visible
-        # Invariant: never decreases, and the first visible position from `low` on is unsettled.
+        # Invariant: only `reopen` lowers it, and the first visible position from it on is unsettled.
         self._low = low
         # Invariant: every run in it starts above `low`.
         self._above = RunSet()
@@ -94,6 +94,16 @@ class Cursor:
             self._above.remove(*lowest)
             self._low = lowest[1]
         return settled
+
+    def reopen(self, position: int) -> None:
+        """Make a visible event unfinished again."""
+        stop = self.visible.first(position + 1)
+        if position >= self._low:
+            self._above.remove(position, stop)
+            return
+        if stop < (low := self.visible.first(self._low)):
+            self._above.add(stop, low)
+        self._low = position
 
     def is_settled(self, position: int) -> bool:
         """Return whether the event numbered `position` needs no more deliveries."""

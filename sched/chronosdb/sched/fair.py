@@ -446,6 +446,11 @@ class FairQueue(LookAheadQueue):
             if self.limiter is not None:
                 self.limiter.forget(position, key)
 
+    def rerun(self, position: int, retry: Retry, key: bytes | None) -> None:
+        """Give a reopened event a retry, which takes its key's turn and counts for its limits."""
+        super().rerun(position, retry, key)
+        self._note_owner(position, position + 1, shortened(key or b""))
+
     def _next_turn(self, monotonic_ms: int, retries_only: bool) -> tuple[bytes, Run] | None:
         """Return the key whose turn it is, with its next events, or None.
 

@@ -11,7 +11,8 @@ state, from *fresh* (not yet delivered) to *settled* (finished for good). The ar
                     parked -----------+   after the last attempt: being dead-lettered,
                                           then committed like an ack
 
-`set_aside` takes an event out of any state before acked, until it is acked or revived.
+`set_aside` takes an event out of any state before acked, until it is acked or revived. `rerun` takes a
+settled one back to waiting.
 
 The caller makes an ack durable, then calls `commit`. An event's attempts are numbered from 1 up to
 ATTEMPTS_MAX.
@@ -416,6 +417,15 @@ class GroupQueue:
                 self._forget(*run)
                 self._reserve(*run)
         self.suspects.clear(start, stop)
+
+    def rerun(self, position: int, retry: Retry, key: bytes | None) -> None:  # noqa: ARG002
+        """Give a retry to an event that the caller has just reopened in the cursor."""
+        self._unreserve(position, position + 1)
+        self._reserve(position, position + 1)
+        self._retries.put(position, retry)
+
+    def restore_reruns(self, reruns: Mapping[int, Retry]) -> None:
+        """Name the saved retries that `rerun` has made, before any other use of the queue."""
 
     def set_aside(self, start: int, stop: int) -> None:
         """Stop delivering the events numbered `[start, stop)`, without settling them.

@@ -3,14 +3,18 @@
 A key's *head* is its first unsettled event. Only heads and events without a key are delivered. The
 next event becomes the head once the previous one is durably settled, so a new leader finds the same
 heads by reading keys from the group's cursor onwards.
+
+A *rerun* is the exception, because a later event of its key may have started since it failed. Its
+retry is *held* until it is the head, and gives that place up to an event that was delivered already.
 """
 
 import struct
 from typing import TYPE_CHECKING, Final
 
+from chronosdb.sched.cursor import POSITION_MAX
 from chronosdb.sched.group import Failure
 from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened, within
-from chronosdb.sched.runs import RunSet
+from chronosdb.sched.runs import NO_RUNS, RunSet
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -36,8 +40,11 @@ class KeyedQueue(LookAheadQueue):
         "_duplicates",
         "_expiries",
         "_heads",
+        "_held",
         "_ready",
+        "_reruns",
         "_unblocked",
+        "_unchecked",
     )
 
     def __init__(
@@ -59,6 +66,10 @@ class KeyedQueue(LookAheadQueue):
         # The expiry times of unsettled events. A retry is due by then at the latest, so that an
         # expired event does not block its key for the rest of its backoff.
         self._expiries: dict[int, int] = {}
+        # The unsettled reruns, which do not expire, and those of them whose retries are held.
+        self._reruns = self._held = NO_RUNS
+        # The heads that are held because an event behind them may have been delivered.
+        self._unchecked = NO_RUNS
 
     @property
     def is_paused(self) -> bool:
@@ -72,9 +83,34 @@ class KeyedQueue(LookAheadQueue):
     def add_expiries(self, expiries: Mapping[int, int]) -> None:
         """Record when some of the events that `add_keys` was just given expire."""
         for position, expires_ms in expiries.items():
-            if not self._cursor.is_settled(position):
+            if not (self._cursor.is_settled(position) or position in self._reruns):
                 self._expiries[position] = expires_ms
                 self._retries.bring_forward(position, expires_ms)
+
+    def add_keys(self, start: int, keys: Sequence[bytes | None]) -> None:
+        """Record the keys of consecutive events, which may be the last that a rerun waits for."""
+        super().add_keys(start, keys)
+        self._check_reruns()
+
+    def rerun(self, position: int, retry: Retry, key: bytes | None) -> None:
+        """Give a reopened event a retry, and a place at the end of its key's line."""
+        super().rerun(position, retry, key)
+        self.restore_reruns({position: retry})
+        if position < self._scanned:
+            self._add(position, key)
+            self._check_reruns()
+
+    def restore_reruns(self, reruns: Mapping[int, Retry]) -> None:
+        """Name the unsettled reruns. One that has failed again since then is its key's head."""
+        if reruns and self._reruns is NO_RUNS:
+            self._reruns = RunSet()
+            self._held = RunSet()
+            self._unchecked = RunSet()
+        for position, retry in reruns.items():
+            self._reruns.add(position, position + 1)
+            if (own := self._retries.waiting(position)) and own.attempt == retry.attempt:
+                self._held.add(position, position + 1)
+                self._retries.hold(position)
 
     def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:
         """Record an ack. If it comes from the consumer `member`, others keep their leases.
@@ -100,6 +136,9 @@ class KeyedQueue(LookAheadQueue):
         """Mark the events numbered `[start, stop)` as finished, and unblock their keys."""
         super().commit(start, stop)
         self._unblock(start, stop)
+        if self._reruns.count:
+            self._reruns.remove(start, stop)
+            self._check_reruns()
 
     def set_aside(self, start: int, stop: int) -> None:
         """Treat the events numbered `[start, stop)` as ended, and unblock their keys."""
@@ -130,6 +169,37 @@ class KeyedQueue(LookAheadQueue):
             for fresh in self._ahead.gaps(*run):
                 self._ready.add(*fresh)
         self._unblocked = RunSet()
+        for position in (at for run in self._held for at in range(*run)):
+            self._retries.hold(position)
+        self._check_reruns()
+
+    def _check_reruns(self) -> None:
+        """Release the unchecked heads, as soon as the keys of all delivered events are known."""
+        if not self._unchecked.count or self.withheld.count:
+            return
+        is_unread = self.next_leases(self._scanned, 1) or len(self.next_retries(self._scanned, 1))
+        if is_unread and self._room():
+            return
+        for head in [at for run in self._unchecked.remove(0, POSITION_MAX) for at in range(*run)]:
+            behind = self._behind[self._heads[head]]
+            waiting = [position for (position,) in _POSITION.iter_unpack(behind)]
+            if (first := next(filter(self._was_delivered, waiting), None)) is None:
+                self._release(head)
+            else:
+                self._heads[first] = self._heads.pop(head)
+                _POSITION.pack_into(behind, _POSITION.size * waiting.index(first), head)
+
+    def _was_delivered(self, position: int) -> bool:
+        return bool(self._leases.holder(position)) or position in self._retries
+
+    def _release(self, position: int) -> None:
+        if self._held.remove(position, position + 1) and position not in self.withheld:
+            self._retries.release(position)
+
+    def _forget(self, start: int, stop: int) -> None:
+        super()._forget(start, stop)
+        if self._held.count:
+            self._held.remove(start, stop)
 
     def _room(self) -> int:
         return min(KEYS_MAX - len(self._heads), BLOCKED_MAX - self._blocked)
@@ -150,19 +220,26 @@ class KeyedQueue(LookAheadQueue):
                 return
             self._heads[position] = key
             self._behind[key] = bytearray()
-        self._offer(position)
+        if position in self._held and key is not None:
+            self._unchecked.add(position, position + 1)
+        else:
+            self._offer(position)
 
     def _advance(self, head: int) -> None:
         """Replace a settled head with the next unsettled event of its key."""
         key = self._heads.pop(head)
         behind = self._behind[key]
+        is_unchecked = self._unchecked.count and self._unchecked.remove(head, head + 1)
         while behind:
             [position] = _POSITION.unpack_from(behind)
             del behind[: _POSITION.size]
             self._blocked -= 1
             if not (self._cursor.is_settled(position) or position in self._aside):
                 self._heads[position] = key
-                self._offer(position)
+                if is_unchecked and position in self._held:
+                    self._unchecked.add(position, position + 1)
+                else:
+                    self._offer(position)
                 return
         del self._behind[key]
 
@@ -170,6 +247,8 @@ class KeyedQueue(LookAheadQueue):
         """Make an event that no other blocks ready, unless it was delivered or is withheld."""
         if position not in self._ahead:
             self._ready.add(position, position + 1)
+        elif position in self._held:
+            self._release(position)
         elif position in self.withheld:
             self._unblocked.add(position, position + 1)
 

@@ -3,6 +3,8 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from chronosdb.sched.retry_table import RetryTable
 
 if TYPE_CHECKING:
@@ -17,7 +19,7 @@ class RetryQueue:
 
     A retry is *waiting* until `has_due` finds that its time has come, and is then *due*. It stays
     due even if the clock steps back. Due retries are taken in the order in which their events
-    fired. A *withheld* retry cannot become due until `end_withholding`.
+    fired. A *withheld* retry cannot become due until `end_withholding` or `release`.
     """
 
     __slots__ = ("_due", "_waiting", "_withheld", "count", "on_due")
@@ -54,13 +56,28 @@ class RetryQueue:
         return merged.following(start, limit)
 
     def withhold(self, positions: RunSet, due_by_ms: int) -> RetryRows:
-        """Withhold the waiting retries at `positions` that are due by `due_by_ms`; return them."""
+        """Withhold the retries at `positions` that are due by `due_by_ms`; return them."""
+        already = self._withheld.rows()
         rows = self._waiting.rows()
         is_chosen = positions.holds(rows["position"].copy()) & (rows["due_ms"] <= due_by_ms)
         self._waiting = RetryTable()
         self._waiting.update(rows.compress(~is_chosen))
         self._withheld.update(chosen := rows.compress(is_chosen))
-        return chosen
+        return np.concatenate(
+            (chosen, already.compress(positions.holds(already["position"].copy())))
+        )
+
+    def hold(self, position: int) -> None:
+        """Withhold one waiting retry."""
+        _move(position, self._waiting, self._withheld)
+
+    def release(self, position: int) -> None:
+        """Let one withheld retry become due."""
+        _move(position, self._withheld, self._waiting)
+
+    def waiting(self, position: int) -> Retry | None:
+        """Return an event's retry unless it is due or withheld."""
+        return self._waiting.get(position)
 
     def end_withholding(self) -> None:
         """Let the withheld retries become due."""
@@ -139,3 +156,8 @@ class RetryQueue:
     def next_due_ms(self) -> int | None:
         """Return the earliest due time among the retries that are still waiting."""
         return self._waiting.earliest_ms()
+
+
+def _move(position: int, source: RetryTable, target: RetryTable) -> None:
+    target.put(position, position + 1, source[position])
+    source.drop(position, position + 1)
