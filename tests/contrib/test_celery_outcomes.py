@@ -146,6 +146,6 @@ def test_a_task_that_fails_during_a_clean_stop_is_reported(server, db, tmp_path,
     for n, one in enumerate(sent):
         outcome = db.story(site.topic, one.id).of("celery")
         if site.times(str(n)):
-            assert outcome.ended_as == "failed"
+            assert outcome.status == "failed"
         else:
             assert outcome.status == "waiting"

@@ -94,8 +94,8 @@ def _reported(name):
     return parse(1, f"jobs will run again: reason={name} topic=t group=g count=1 ids='a.0'")
 
 
-def _story(job, ended_as):
-    return reading("outcomes", (job, {"g": GroupOutcome("g", "acked", ended_as=ended_as)}))
+def _story(job, status):
+    return reading("outcomes", (job, {"g": GroupOutcome("g", "acked", status=status)}))
 
 
 BAD = {

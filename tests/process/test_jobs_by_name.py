@@ -12,6 +12,7 @@ import pytest
 from bench.host import free_ports
 from bench.node_process import NodeProcess
 from chronosdb.client import sync
+from chronosdb.wire.statuses import has_ended
 from tests.contrib.django_site import FRAMEWORK, backend, settings_of, write_site
 from tests.process.browser import CHROMIUM, FLAGS, act, see
 from tests.support.waiting import blocking_until as until
@@ -99,8 +100,8 @@ def site(tmp_path_factory):
 
         def have_ended(topic, group):
             ids = [event.message_id for event in db.replay(topic, by="fired")]
-            ended = [db.story(topic, one).of(group).ended_as for one in ids]
-            return len(ended) == DUE[topic, group] and all(ended)
+            ended = [db.story(topic, one).of(group).status for one in ids]
+            return len(ended) == DUE[topic, group] and all(map(has_ended, ended))
 
         until(lambda: all(have_ended(*consumer) for consumer in DUE), 90)
         yield SimpleNamespace(url=f"http://{http}/", server=server, db=db)
@@ -177,19 +178,18 @@ def test_a_django_task_shows_its_arguments_as_text_and_no_stale_status(page):
     assert page.locator("main img").count() == 0
 
 
-def test_a_failed_celery_task_runs_again_and_links_its_runs(page):
+def test_a_failed_celery_task_runs_again_as_the_same_job(page):
     page.goto("#/failures?topic=celery")
     page.locator(".selectable tbody a").first.click()
     act(page, "Run again", "Rerun 1 job?", "Reran 1 job.")
-    click(page, "Open its rerun")
-    see(page, "again-0-")
+    see(page, "Attempt 2")
     see(page, "Its job failed")
     click(page, "All runs")
-    see(page, "2 events")
+    see(page, "1 event")
 
 
-def test_a_django_worker_runs_the_copy_of_a_task(page, site):
+def test_a_django_worker_runs_a_failed_task_again(page, site):
     [event] = site.db.replay("django.default", by="fired")
     place = {"message_id": event.message_id, "partition": event.partition, "offset": event.offset}
-    copy = page.request.post("api/v1/topics/django.default/rerun", data=place).json()
-    assert site.db.wait("django.default", copy["message_id"], timeout=30).status == "succeeded"
+    page.request.post("api/v1/topics/django.default/rerun", data=place)
+    assert site.db.wait("django.default", event.message_id, timeout=30).status == "succeeded"

@@ -1015,4 +1015,7 @@ def _plain(value: Any) -> Any:
     if not type(value).__module__.startswith("chronosdb."):
         return repr(value)
     public = {n: getattr(value, n) for n in dir(value) if n[0] != "_" and n not in PASSING}
+    if "letter_id" in public and "status" in public:  # The records of 0.11.0 have only this word.
+        status = "failed" if public["status"] == "terminated" else public["status"]
+        public["ended_as"] = status if status in {"succeeded", "failed", "retried"} else None
     return {name: _plain(inner) for name, inner in public.items() if not callable(inner)}

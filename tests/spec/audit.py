@@ -150,7 +150,7 @@ async def letters(world, model):
 
 
 async def jobs(world, model):
-    """Check the name and the outcome of each fired event, and that the table by name counts them."""
+    """Check the name and the status of each fired event, and that the table by name counts them."""
     api = world.api()
     table = await api.get(f"/topics/{TOPIC}/tasks", since=0)
     listed = await api.pages(f"/topics/{TOPIC}/replay", by="fired", outcomes=True)
@@ -160,20 +160,20 @@ async def jobs(world, model):
         expect("job's name", found.get("task"), event.content.task)
         endings = [model.status(group, event) for group in model.groups.values()]
         is_old = model.now - event.published > model.settings.window
-        if is_old and model.settings.cleanup == "compact" and found["outcome"] == "finished":
+        if is_old and model.settings.cleanup == "compact" and found["status"] == "unknown":
             continue
-        if "failed" in (found["outcome"], *endings):
-            expect("job's failure", (found["outcome"], "failed" in endings), ("failed", True))
-        if found["outcome"] == "succeeded":
+        if "failed" in (found["status"], *endings):
+            expect("job's failure", (found["status"], "failed" in endings), ("failed", True))
+        if found["status"] == "succeeded":
             expect("job's success", [one for one in endings if one in {*UNFINISHED, "retried"}], [])
     counted = {
-        (row["task"], outcome): count
+        (row["task"], status): count
         for row in table["tasks"]
-        for outcome, count in row["outcomes"].items()
+        for status, count in row["statuses"].items()
     }
     if not table["more"]:
         expect(
-            "table by name", counted, Counter((one.get("task"), one["outcome"]) for one in listed)
+            "table by name", counted, Counter((one.get("task"), one["status"]) for one in listed)
         )
 
 
@@ -228,15 +228,13 @@ async def story(world, model, message_id, key):
 
 
 def _status(found, model, group, event):
-    """Check a job's status, with the ending and the result that follow from it (I45)."""
+    """Check a job's status, with the result that follows from it (I45)."""
     outcome = group.outcomes[event]
     allowed = {model.status(group, event)}
     # An expired event is settled when a consumer reaches it, which may be before a reset.
     if event.withdrawn_late or (allowed == {"skipped"} and model.is_expired(event)):
         allowed |= {"expired", STATUSES.get(outcome.state, outcome.state)}
     expect("story's status", found.status, allowed)
-    is_ending = found.status in {"succeeded", "failed", "retried"}
-    expect("story's ending", found.ended_as, found.status if is_ending else None)
     expect("story's result", found.result, outcome.result if found.status == "succeeded" else None)
 
 

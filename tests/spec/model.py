@@ -88,7 +88,7 @@ class Event:
     offset: int
     published: int
     due: float
-    #: The only group that receives it, if it is a retried dead letter.
+    #: The only group that receives it, if it is a copy that retries a dead letter.
     only_for: str | None = None
     state: str = "pending"
     #: Its number in the delivery order, once it has fired.
@@ -143,7 +143,11 @@ class Outcome:
     settled_as: str | None = None
     #: The attempts that their consumers have acked or nacked in time, each with how it ended.
     attempts: list = field(default_factory=list)
-    #: The retried dead letter, which the story follows.
+    #: The first attempt after it was last run again, which ends its expiry. Or 0.
+    rerun_attempt: int = 0
+    #: "purged" or "retried", if that has become of its dead letter.
+    resolved: str | None = None
+    #: The copy that retries its dead letter, which the story follows.
     successor: Event | None = None
     #: Whether a running attempt was asked to stop. It is then the last.
     is_stopping: bool = False
@@ -295,7 +299,7 @@ class Model:
         return [
             event
             for event in self._fired_of(partition, message_id)
-            if not (event.withdrawn or self.is_expired(event))
+            if not (event.withdrawn or (self.is_expired(event) and not self._is_rerun(event)))
             if not self.groups
             or any(group.outcomes[event].state in UNFINISHED for group in self.groups.values())
         ]
@@ -734,6 +738,10 @@ class Model:
             for event in fired
         }
 
+    def _is_rerun(self, event):
+        outcomes = (group.outcomes[event] for group in self.groups.values())
+        return any(one.rerun_attempt and one.state in UNFINISHED for one in outcomes)
+
     def is_expired(self, event):
         return event.content.expires is not None and event.content.expires <= self.now
 
@@ -744,14 +752,16 @@ class Model:
             return "withdrawn"
         if state in UNFINISHED and event.only_for not in {None, group.name}:
             return "skipped"
-        return "expired" if state in {"waiting", "retrying"} and self.is_expired(event) else state
+        is_expired = self.is_expired(event) and not group.outcomes[event].rerun_attempt
+        return "expired" if state in {"waiting", "retrying"} and is_expired else state
 
     def status(self, group, event):
         """Return a job's status. Unlike its state, that outlasts a reset beyond it."""
         state = self.state(group, event)
         outcome = group.outcomes[event]
         state = outcome.settled_as or state if state == "skipped" else state
-        return (state == "acked" and outcome.reported) or STATUSES.get(state, state)
+        noted = {"acked": outcome.reported, "dead": outcome.resolved}.get(state)
+        return noted or STATUSES.get(state, state)
 
     def latest(self, group, event):
         """Follow an event through its retried dead letters; return the last and its outcome."""
@@ -798,8 +808,7 @@ class Model:
             outcome = group.outcomes[event]
             line = event.partition, event.key if group.mode in {"keyed", "fair"} else None
             if group.mode == "keyed":
-                is_next = event.key is None or line not in lines
-                lines.add(line)
+                is_next = event.key is None or self._may_be_head(group, event)
             elif outcome.state == "waiting":  # First deliveries keep their order.
                 is_next = line not in lines
                 lines.add(line)
@@ -808,6 +817,22 @@ class Model:
             if is_next and outcome.state != "running" and outcome.retry_at <= self.now:
                 found.append(event)
         return [event for event in found if not self.is_at_limit(group, event)]
+
+    def _may_be_head(self, group, event):
+        """Tell whether an event may be its key's next. A rerun may come before or after others."""
+        line = [
+            (one, group.outcomes[one])
+            for one in self.unfinished(group)
+            if (one.partition, one.key) == (event.partition, event.key)
+        ]
+        waiting = [one for one, outcome in line if outcome.state == "waiting"]
+        reruns = [
+            one
+            for one, outcome in line
+            if (outcome.state, outcome.attempt) == ("retrying", outcome.rerun_attempt)
+        ]
+        begun = [one for one, _ in line if one not in waiting and one not in reruns]
+        return event in (begun[:1] or waiting[:1] + reruns)
 
     def is_at_limit(self, group, event):
         """Tell whether an event's key may start nothing now. Each partition counts for itself."""
@@ -873,7 +898,7 @@ class Model:
         is_last = final or (counts and outcome.counted >= self.settings.max_attempts)
         if outcome.is_stopping:
             outcome.state = "stopped"
-        elif is_last and not self.is_expired(event):
+        elif is_last and (outcome.rerun_attempt or not self.is_expired(event)):
             outcome.state = "dead"
             self.letters.append(Letter(event.content, group.name, event, outcome, reason))
         else:
@@ -972,13 +997,30 @@ class Model:
     def listed_letters(self):
         return [letter for letter in self.letters if letter.listed]
 
-    def retry_letter(self, letter):
-        """Deliver a dead letter again to the group that failed. Return how many were retried."""
+    def reaches_job(self, letter):
+        """Return the possible answers to whether a change of a letter changes its job too (I47)."""
+        group = self.groups.get(letter.group)
+        if group is None or group.outcomes.get(letter.event) is not letter.outcome:
+            return {False}
+        if letter.event.removed:
+            return {False}
+        is_old = self.settings.cleanup != "keep" and not self._is_recent(letter.event)
+        return {True, False} if is_old else {True}
+
+    def retry_letter(self, letter, *, reaches_job):
+        """Have a letter's job go on in the group that failed. Return how many were retried."""
         if letter.group not in self.groups:
             return 0
         letter.listed = False
-        content = Content(letter.content.id, letter.content.key, letter.content.number)
-        letter.outcome.successor = self._store(content, letter.event.partition, letter.group)
+        outcome = letter.outcome
+        if reaches_job:
+            outcome.attempt = outcome.logged_attempt = outcome.rerun_attempt = outcome.attempt + 1
+            outcome.state = "retrying"
+            outcome.retry_at = outcome.counted = 0
+            letter.event.removable = False
+        else:
+            content = Content(letter.content.id, letter.content.key, letter.content.number)
+            outcome.successor = self._store(content, letter.event.partition, letter.group)
         return 1
 
     def redrive_letter(self, letter):

@@ -475,13 +475,28 @@ class Rules:
         if action == "redrive" and (is_change or not letter.content.key or model.max_pending):
             return
         found = await self._via(via).handle_letter(action, id, None)
+        reaches_job = await self._has_reached_job(letter)
         if action == "retry":
-            count = model.retry_letter(letter)
+            count = model.retry_letter(letter, reaches_job=reaches_job)
         elif action == "redrive":
             model.redrive_letter(letter)
         else:
             letter.listed = False
+        if reaches_job and action != "retry":
+            letter.outcome.resolved = "purged" if action == "purge" else "retried"
         expect(f"dlq {action}", found, count)
+
+    async def _has_reached_job(self, letter):
+        """Tell whether a letter's job has just changed. Only retention leaves that open."""
+        if len(answers := self.model.reaches_job(letter)) == 1:
+            return answers.pop()
+        listing = self.world.db.group_events(TOPIC, letter.group, status=["failed"])
+        failed = [(one.event.partition, one.event.offset) async for one in listing]
+        place = letter.event.partition, letter.event.offset
+        replay = self.world.db.replay(TOPIC, by="fired")
+        return place not in failed and place in [
+            (one.partition, one.offset) async for one in replay
+        ]
 
     # ---- consuming ---------------------------------------------------------------------------
 

@@ -10,10 +10,11 @@ from chronosdb.common.arguments import check_name
 from chronosdb.tasks.calls import hook_handler, job_handler
 from chronosdb.tasks.declaring import declare
 from chronosdb.tasks.links import Links, connect_arguments
-from chronosdb.tasks.options import GROUP, Declaration, TaskOptions, check_names
+from chronosdb.tasks.options import Declaration, TaskOptions, check_names
 from chronosdb.tasks.task import Task
 from chronosdb.wire.event import Duration
 from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.tasks import JOB_GROUP
 
 _CONCURRENCY: Final = 8
 
@@ -158,7 +159,7 @@ class Tasks:
 
 def _add_handlers(worker: Worker, task: Task[..., Any]) -> None:
     options = task.declaration.options
-    handle = partial(worker.handler, group=GROUP, timeout=options.get("timeout", 300.0))
+    handle = partial(worker.handler, group=JOB_GROUP, timeout=options.get("timeout", 300.0))
     handle(
         task.topic,
         concurrency=options.get("concurrency", _CONCURRENCY),

@@ -15,8 +15,8 @@ from chronosdb.client.worker.signature import is_async
 from chronosdb.common.json_payload import progress_json
 from chronosdb.common.values.codec import UNFIT
 from chronosdb.common.values.unknown import UnknownField
-from chronosdb.tasks.options import GROUP
 from chronosdb.tasks.signature import Signature
+from chronosdb.wire.tasks import JOB_GROUP
 
 #: A job with an unknown argument or field waits for a newer worker for this many attempts, about an hour.
 _PATIENT_ATTEMPTS: Final = 90
@@ -133,7 +133,9 @@ def hook_handler(function: Callable[..., Any], signature: Signature) -> Callable
 
     def arguments(letter: Delivery) -> dict[str, Any] | None:
         try:
-            return signature.decode(letter.payload) if letter.meta.get("group") == GROUP else None
+            return (
+                signature.decode(letter.payload) if letter.meta.get("group") == JOB_GROUP else None
+            )
         except UNFIT as error:
             if isinstance(refusal := _refusal(letter, error), RetryLater):
                 raise refusal from None

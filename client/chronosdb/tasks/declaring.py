@@ -22,8 +22,9 @@ from chronosdb.client import (
 from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.common.cron_spellings import standard_cron
-from chronosdb.tasks.options import GROUP, Declaration
+from chronosdb.tasks.options import Declaration
 from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.tasks import JOB_GROUP
 from chronosdb.wire.zones import zone_name
 
 #: How long a new topic keeps the jobs that have ended, with their results.
@@ -41,7 +42,7 @@ async def create_topic(db: Client, task: Declaration) -> TopicInfo:
             # The nodes' dedup window may be longer, and their retention with it.
             topic = await create(**task.policy)  # type: ignore[arg-type]
     with suppress(AuthError, Conflict):  # A worker creates it, or says what is wrong.
-        await db.create_group(task.topic, GROUP, mode=task.options.get("mode"))
+        await db.create_group(task.topic, JOB_GROUP, mode=task.options.get("mode"))
     return topic
 
 
@@ -98,13 +99,13 @@ async def _apply_policy(db: Client, task: Declaration, topic: TopicInfo) -> None
             before = {setting: topic.settings.get(setting) for setting in task.policy}
             log.info("%s now has the retry settings %s, instead of %s", name, task.policy, before)
     try:
-        controls = await db.create_group(name, GROUP, mode=task.options.get("mode"))
+        controls = await db.create_group(name, JOB_GROUP, mode=task.options.get("mode"))
     except Conflict as error:
         raise Conflict(f"{error.message}; to change a task's mode, give it a new name=") from None
     if controls.handler_rate is not None and task.options.get("rate") is None:
-        command = ["group", "update", name, GROUP, "--reset", "handler_rate"]
+        command = ["group", "update", name, JOB_GROUP, "--reset", "handler_rate"]
         with _warning(), _needs_administer(f"lift the rate of {name}", command, {}):
-            await db.update_group(name, GROUP, reset=["handler_rate"])
+            await db.update_group(name, JOB_GROUP, reset=["handler_rate"])
 
 
 async def _apply_schedule(db: Client, task: Declaration, cron: str) -> None:

@@ -9,11 +9,11 @@ from chronosdb.client import AuthError, ChronosError, Conflict, NotFound, Story,
 from chronosdb.client.consuming.subscription import check_wait
 from chronosdb.tasks.arrival import ARRIVAL_S, Arrival
 from chronosdb.tasks.links import Link, Links
-from chronosdb.tasks.options import GROUP
 from chronosdb.tasks.signature import Signature
 from chronosdb.wire.choices import JobStatus
 from chronosdb.wire.event import Duration, Key
 from chronosdb.wire.statuses import has_ended
+from chronosdb.wire.tasks import JOB_GROUP
 
 
 class JobFailed(Exception):
@@ -119,7 +119,7 @@ class Job[R_co]:
         return NotFound(f"{self.topic} has no job {self.id!r}: it was never sent, or is deleted")
 
     def _status_in(self, story: Story) -> Status[R_co]:
-        if (outcome := story.of(GROUP)) is None:
+        if (outcome := story.of(JOB_GROUP)) is None:
             # Without its group, it waits for a worker, whatever other groups have done.
             return Status("waiting" if story.groups and not story.withdrawn else story.status)
         if outcome.status == "succeeded":
@@ -155,7 +155,7 @@ class Job[R_co]:
             limit = None if left_s == inf else left_s
             wait = partial(link.db.wait, self.topic, self.id, key=self.key, timeout=limit)
             try:
-                story = await wait(place=self._place, group=GROUP)
+                story = await wait(place=self._place, group=JOB_GROUP)
             except NotFound:  # An operator has created the topic, and no worker has joined it yet.
                 story = await wait(place=self._place)
         except Timeout as error:

@@ -9,10 +9,7 @@ from chronosdb.common.arguments import check_count, span_ms
 from chronosdb.common.controls import check_control
 from chronosdb.wire.choices import IfPending, Mode, Until
 from chronosdb.wire.event import Duration, Key, Meta, Time
-from chronosdb.wire.tasks import JOB_GROUP
 
-#: The group that runs the jobs of a task's topic, and its hook for final failures.
-GROUP: Final = JOB_GROUP
 _HOUR_MS: Final = 3_600_000
 _MAX_BACKOFF_MS: Final = 366 * 24 * _HOUR_MS
 

@@ -29,17 +29,20 @@ if TYPE_CHECKING:
         "skipped",
         "finished",
     ]
-    #: How a job has ended, why one can be released, and how any attempt can end.
-    JobEnding: TypeAlias = Literal["succeeded", "failed", "retried"]
     #: What a worker can report, and what a job can be; see `statuses.py`.
-    ReportedEnding: TypeAlias = Literal[JobEnding, "ignored", "cancelled", "terminated", "expired"]
+    ReportedEnding: TypeAlias = Literal[
+        "succeeded", "failed", "retried", "ignored", "cancelled", "terminated", "expired"
+    ]
     ListedStatus: TypeAlias = Literal[ActiveState, "failed", "lost"]
-    JobStatus: TypeAlias = Literal[ReportedEnding, ListedStatus, "waiting", "skipped", "unknown"]
+    JobStatus: TypeAlias = Literal[
+        ReportedEnding, ListedStatus, "waiting", "purged", "skipped", "unknown"
+    ]
+    #: Why a job can be released, and how any attempt can end.
     ReleaseReason: TypeAlias = Literal["interrupted", "nacked", "timed_out", "worker_lost"]
     AttemptEnding: TypeAlias = Literal[
         ReportedEnding, ReleaseReason, "started", "crashed", "unreported", "silent", "evicted"
     ]
 else:
     AckLevel = Mode = GroupMode = EventState = FoundState = ActiveState = OutcomeState = str
-    IfPending = Until = JobEnding = ReleaseReason = AttemptEnding = str
+    IfPending = Until = ReleaseReason = AttemptEnding = str
     ReportedEnding = ListedStatus = JobStatus = str

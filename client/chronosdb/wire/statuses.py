@@ -8,7 +8,7 @@ with the one in the manual.
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from chronosdb.wire.choices import JobEnding, JobStatus
+from chronosdb.wire.choices import JobStatus
 
 
 class Meaning(NamedTuple):
@@ -16,9 +16,6 @@ class Meaning(NamedTuple):
 
     #: Whether a wait for the job's end returns.
     has_ended: bool
-    #: The coarser words: in a story, and in the HTTP API's lists.
-    ended_as: JobEnding | None
-    outcome: str
     #: The statuses that can come next, apart from a reset, an erasure or the loss of old records.
     becomes: tuple[JobStatus, ...] = ()
 
@@ -38,19 +35,20 @@ _ANY_END: Final[tuple[JobStatus, ...]] = (*ENDINGS, "skipped", "unknown")
 
 #: In the order in which they need attention. If groups differ in a job's status, the first counts.
 STATUSES: Final[Mapping[JobStatus, Meaning]] = {
-    "failed": Meaning(True, "failed", "failed"),
-    "lost": Meaning(True, None, "unfinished", ("running", *ENDINGS)),
-    "terminated": Meaning(True, "failed", "failed"),
-    "retrying": Meaning(False, None, "retrying", ("running", *_ANY_END)),
-    "retried": Meaning(True, "retried", "retried"),
-    "expired": Meaning(True, None, "expired"),
-    "running": Meaning(False, None, "unfinished", ("waiting", "retrying", "lost", *_ANY_END)),
-    "waiting": Meaning(False, None, "unfinished", ("running", "retrying", *_ANY_END)),
-    "cancelled": Meaning(True, None, "withdrawn"),
-    "succeeded": Meaning(True, "succeeded", "succeeded"),
-    "ignored": Meaning(True, None, "finished"),
-    "unknown": Meaning(True, None, "finished", ENDINGS),
-    "skipped": Meaning(True, None, "skipped"),
+    "failed": Meaning(True, ("retrying", "retried", "purged")),
+    "lost": Meaning(True, ("running", "retrying", *ENDINGS)),
+    "terminated": Meaning(True),
+    "retrying": Meaning(False, ("running", *_ANY_END)),
+    "purged": Meaning(True),
+    "retried": Meaning(True),
+    "expired": Meaning(True),
+    "running": Meaning(False, ("waiting", "retrying", "lost", *_ANY_END)),
+    "waiting": Meaning(False, ("running", "retrying", *_ANY_END)),
+    "cancelled": Meaning(True),
+    "succeeded": Meaning(True),
+    "ignored": Meaning(True),
+    "unknown": Meaning(True, ENDINGS),
+    "skipped": Meaning(True),
 }
 #: The statuses that count as failures in metrics, alerts and listings.
 FAILURES: Final[tuple[JobStatus, ...]] = ("failed", "lost")

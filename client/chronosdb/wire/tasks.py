@@ -12,7 +12,7 @@ from chronosdb.wire.text import quoted
 from chronosdb.wire.unreadable import UNREADABLE
 
 HEADER: Final = "task"
-#: The group that runs the jobs of typed tasks.
+#: The group that runs the jobs of a typed task's topic, and its hook in the dead-letter topic.
 JOB_GROUP: Final = "tasks"
 _ARGUMENT_CHARS: Final = 500
 

@@ -855,7 +855,7 @@ export interface components {
          * ReplayedEvent
          * @description A stored event with its latest due time. `fired_ts` is null unless the order is "fired".
          *
-         *     Likewise, `cancelled_ts` needs the order "cancelled". If groups differ in their `outcome`, this is
+         *     Likewise, `cancelled_ts` needs the order "cancelled". If groups differ in their `status`, this is
          *     the one that needs attention most. `reason` is the start of its last failure's.
          */
         ReplayedEvent: {
@@ -913,11 +913,6 @@ export interface components {
             fired_ts: number | null;
             /** @description When the event was cancelled, in epoch ms. Only a replay by cancel time has it. */
             cancelled_ts: number | null;
-            /**
-             * @description What has become of the event, in the group that needs attention most.
-             * @enum {unknown}
-             */
-            outcome?: "expired" | "failed" | "finished" | "retried" | "retrying" | "skipped" | "succeeded" | "unfinished" | "withdrawn";
             /** @description The start of the reason for its last failure in that group. */
             reason?: string;
             /** @description The job's status in that group. */
@@ -1288,11 +1283,9 @@ export interface components {
             stop_ts: number | null;
             /** @description The user who requested that stop. */
             stopped_by: string | null;
-            /** @description How the job has ended: succeeded, failed or retried; otherwise null. */
-            ended_as: string | null;
             /** @description The last ten attempts that have ended, if the group has `history`. */
             attempts: components["schemas"]["Attempt"][];
-            /** @description What is known of the job: failed, lost, terminated, retrying, retried, expired, running, waiting, cancelled, succeeded, ignored, unknown, skipped. Later versions may add others. */
+            /** @description What is known of the job: failed, lost, terminated, retrying, purged, retried, expired, running, waiting, cancelled, succeeded, ignored, unknown, skipped. Later versions may add others. */
             status: string | null;
             /** @description A succeeded job's result, which is any JSON value; otherwise null. */
             result: unknown;
@@ -2370,10 +2363,8 @@ export interface operations {
                 partition?: number;
                 /** @description Text that the id, key, headers or payload must contain, in any case. */
                 contains?: string;
-                /** @description Whether to add each event's `outcome`, `status` and `reason`. */
+                /** @description Whether to add each event's `status`, `reason` and `cause`. */
                 outcomes?: boolean;
-                /** @description Only the events with this outcome. */
-                outcome?: "expired" | "failed" | "finished" | "retried" | "retrying" | "skipped" | "succeeded" | "unfinished" | "withdrawn";
                 /** @description Only the events with this status. Separate several with commas. */
                 status?: string;
                 /** @description The most items to return. */

@@ -93,7 +93,7 @@ def pull(s):
 
 
 def run_again(s):
-    event = s.db.get(T, s.fired()[0])
+    event = s.db.get(T, s.letter())
     place = {"message_id": event.message_id, "partition": event.partition, "offset": event.offset}
     return p(s.http, "POST", f"{TOPIC}/rerun", **place)
 

@@ -92,8 +92,8 @@ def outcomes_are_true(view):
             continue
         yield Judged(1)
         fails = last.life.plan.kind in FRAMEWORKS and job.then == "fail"
-        if outcome.ended_as != ("failed" if fails else "succeeded"):
-            yield f"{job.name} has ended as {outcome.ended_as}"
+        if outcome.status != ("failed" if fails else "succeeded"):
+            yield f"{job.name} has ended as {outcome.status}"
         if view.program.has_history and not outcome.attempts and not view.around.outages:
             yield f"{job.name} has no attempts"
         if last.has_committed and len(calls) == 1 and outcome.result != job.name:

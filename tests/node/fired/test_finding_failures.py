@@ -6,8 +6,10 @@ import pytest
 import trio
 
 from chronosdb.client import Event
-from chronosdb.node.fired import finished, tallying
+from chronosdb.node.fired import tallying
 from chronosdb.node.frontends.http.routes import replay
+from chronosdb.node.partition.views import outcomes
+from chronosdb.node.partition.views.failed_jobs import FailedJobs
 from tests.node.fired.support import consume
 from tests.support.http_api import Api, ids
 from tests.support.in_process import topic_broker
@@ -42,9 +44,7 @@ def failing(numbers, others="succeeded"):
 @pytest.mark.parametrize("is_saved", [False, True])
 @pytest.mark.parametrize("others", ["succeeded", "retried"])
 @pytest.mark.parametrize("count", [0, 4, 400])
-async def test_a_search_finds_each_failure_once(node, db, monkeypatch, *, count, others, is_saved):
-    monkeypatch.setattr(finished, "_SEARCH_ROWS", 70)
-    monkeypatch.setattr(finished, "_SEARCH_STEPS", 3)
+async def test_a_search_finds_each_failure_once(node, db, *, count, others, is_saved):
     failed = sorted(random.Random(count).sample(range(1500), count))
     await publish(db, 0, 1500)
     await run(db, 1500, failing(set(failed), others))
@@ -66,7 +66,7 @@ async def test_a_search_keeps_to_its_period_also_among_large_events(node, db, ne
         times.append(node.now_ms - 500)
     await run(db, 24, failing({7, 8, 11, 15, 16}))
     query = {"start": times[0], "end": times[1], "newest_first": newest_first, "max_payload": 0}
-    found = await Api(node).pages(REPLAY, by="fired", outcome="failed", **query)
+    found = await Api(node).pages(REPLAY, by="fired", status="failed", **query)
     assert sorted(ids(found)) == ["11", "15", "8"]
 
 
@@ -78,7 +78,7 @@ async def test_a_search_reads_no_successes_on_its_way(node, db, monkeypatch, new
     read = []
     make_row = replay._row
     monkeypatch.setattr(replay, "_row", lambda *args: read.append(1) or make_row(*args))
-    await Api(node).pages(REPLAY, by="fired", outcome="failed", newest_first=newest_first)
+    await Api(node).pages(REPLAY, by="fired", status="failed", newest_first=newest_first)
     assert len(read) == 3
 
 
@@ -116,13 +116,14 @@ async def test_the_table_says_that_retention_has_shortened_its_period(clock):
         assert not (await Api(node).get(TASKS, since="now"))["more"]
 
 
-async def test_a_search_finds_all_failures_of_a_block_with_more_rows_than_a_step(
-    node, db, monkeypatch
-):
-    monkeypatch.setattr(finished, "_SEARCH_ROWS", 2)
+async def test_failures_are_found_in_a_checkpoint_that_does_not_list_them(node, db, monkeypatch):
+    monkeypatch.setattr(FailedJobs, "to_bytes", lambda _: b"\x90")
+    monkeypatch.setattr(outcomes, "_FAILED_LSN", b"failed:former")
     await publish(db, 0, 10)
     await run(db, 10, failing({1, 3, 5, 7, 9}))
-    await node.restart()
+    await node.stop()
+    monkeypatch.undo()
+    await node.start()
     assert ids(await Api(node).pages(REPLAY, by="fired", status="failed")) == list("13579")
 
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import trio
 
-from chronosdb.client import Client, Delivery, Event, InvalidArgument, NotFound
+from chronosdb.client import InvalidArgument, NotFound
 from chronosdb.client.cli.replay import _print
 from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.integrity.republish import Republisher
@@ -17,39 +17,12 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.batch import TARGETED
 from chronosdb.wire.errors import Overloaded
 from chronosdb.wire.letters import FailureInfo
+from tests.node.fired.letters import ONCE, ids, listed, publish, read
 from tests.node.partition.support import SMALL
 from tests.node.transactions.support import partition_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
 from tests.support.kafka import kafka_broker, record
-
-ONCE = {"max_attempts": 1}
-
-
-async def read(db: Client, group: str, *, fail: bool = False, for_s: float = 2) -> list[Delivery]:
-    """Ack or nack everything that a group receives, and return it."""
-    got = []
-    async with db.consume("t", group=group, mode="shared") as events:
-        with trio.move_on_after(for_s):
-            async for batch in events.batches():
-                got += batch
-                await (batch.nack() if fail else batch.ack())
-    return got
-
-
-async def publish(db: Client, number: int, payload: bytes = b"") -> list[str]:
-    names = [f"e{i:03}" for i in range(number)]
-    for at in range(0, number, 5):
-        await db.publish_many("t", [Event(payload=payload, message_id=n) for n in names[at:][:5]])
-    return names
-
-
-def ids(events) -> list[str]:
-    return sorted(event.message_id for event in events)
-
-
-async def listed(db: Client) -> list[str]:
-    return ids([letter async for letter in db.dlq.list("t")])
 
 
 async def test_only_the_failed_group_gets_the_original_event_even_after_a_crash(clock):
@@ -65,7 +38,7 @@ async def test_only_the_failed_group_gets_the_original_event_even_after_a_crash(
         assert got.message_id == "a"
         assert got.payload == b"p"
         assert got.key == b"k"
-        assert got.attempt == 1
+        assert got.attempt == 2
         assert got.meta == {"group": "own"}
         assert ids(await read(db, "billing")) == ["b"]
         assert ids(await read(db, "new")) == ["a", "b"]

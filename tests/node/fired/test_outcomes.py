@@ -56,7 +56,7 @@ async def test_a_report_acks_and_stores_the_error(node, db, ended_as):
         (await anext(events)).report(ended_as, error=key_error())
     now = await outcome(db)
     assert now.state == "acked"
-    assert now.ended_as == ended_as
+    assert now.status == ended_as
     assert now.attempts == []
     assert [one.error_type for one in now.failures] == ["KeyError"]
     assert not any(leader(node).counters.repeated.values())
@@ -70,7 +70,7 @@ async def test_a_report_after_a_nack_counts_as_a_late_ack(db):
         event.report("failed")
     now = await outcome(db)
     assert now.state == "acked"
-    assert now.ended_as == "failed"
+    assert now.status == "failed"
 
 
 async def test_an_event_has_an_outcome_only_once_it_is_finished(db):
@@ -79,8 +79,8 @@ async def test_an_event_has_an_outcome_only_once_it_is_finished(db):
         await (await anext(events)).ack()
         await (await anext(events)).dead_letter("bad")
         await (await anext(events)).nack(60)
-    found = [(await outcome(db, name)).ended_as for name in "abc"]
-    assert found == ["succeeded", "failed", None]
+    found = [(await outcome(db, name)).status for name in "abc"]
+    assert found == ["succeeded", "failed", "retrying"]
 
 
 async def test_a_report_after_an_early_ack_outlasts_its_subscription(node, db):
@@ -99,7 +99,7 @@ async def test_a_reported_success_stores_nothing_without_a_history(autojump_cloc
         await queue_up(db, "a")
         async with consume(db) as events:
             (await anext(events)).report("succeeded")
-        assert (await outcome(db)).ended_as == "succeeded"
+        assert (await outcome(db)).status == "succeeded"
     assert {Kind.FAILURE, Kind.ATTEMPTS}.isdisjoint(one.kind for one in open_log(node.disk).scan())
 
 
@@ -109,11 +109,11 @@ async def test_an_earlier_event_of_an_id_has_its_own_story(node, db):
         await db.publish("t", b"", message_id="a", key="k", after=60, replace=True)
         (await anext(events)).report("retried")
     assert (await db.story("t", "a")).event.state == "pending"
-    assert (await db.story("t", "a", place=(0, 0))).of("g").ended_as == "retried"
+    assert (await db.story("t", "a", place=(0, 0))).of("g").status == "retried"
     for offset in (1, 99):
         assert await db.story("t", "a", place=(0, offset)) is None
     story = await Api(node).call("GET", "/topics/t/story", message_id="a", partition=0, offset=0)
-    assert story["groups"][0]["ended_as"] == "retried"
+    assert story["groups"][0]["status"] == "retried"
 
 
 async def test_bad_arguments_are_refused(db):
@@ -138,7 +138,7 @@ async def test_a_report_from_before_a_reset_has_no_effect(db):
     await db.reset_group("t", "g", to="earliest")
     assert await drained(db) == "a"
     event.report("failed")
-    assert (await told(db)).ended_as == "succeeded"
+    assert (await told(db)).status == "succeeded"
 
 
 async def test_a_report_acks_even_if_its_worker_sends_no_ack(client, db):
@@ -222,13 +222,13 @@ async def test_after_an_early_ack_a_history_waits_for_the_end(db):
     await queue_up(db, "a")
     async with consume(db, reserves=True) as events:
         event = await start_acked(events)
-        assert (await outcome(db)).ended_as is None
+        assert (await outcome(db)).status == "running"
         now = await told(db)
-        assert now.ended_as is None
+        assert now.status == "running"
         assert endings(now) == [(1, "started")]
         event.report("succeeded")
         now = await told(db)
-    assert now.ended_as == "succeeded"
+    assert now.status == "succeeded"
     assert endings(now) == [(1, "succeeded")]
     assert seconds(now.attempts[0]) == 1
 
@@ -257,7 +257,7 @@ async def test_a_late_ack_keeps_the_reason_for_a_repeat(db):
         await trio.sleep(3)
         await event.ack()
     now = await outcome(db)
-    assert now.ended_as == "succeeded"
+    assert now.status == "succeeded"
     assert endings(now) == [(1, "timed_out")]
     assert seconds(now.attempts[0]) == 3
 
@@ -294,7 +294,7 @@ async def test_an_http_clients_attempts_have_the_times_of_their_leases(node, db)
         receipts = [pulled["events"][0]["receipt"]]
         await api.call("POST", f"{GROUP}/nack", 204, receipts=receipts, delay=0)
     [now] = (await api.call("GET", "/topics/t/story", message_id="a"))["groups"]
-    assert now["ended_as"] == "failed"
+    assert now["status"] == "failed"
     found = [(one["worker"]["pid"], round(one["duration_ms"] / 1000)) for one in now["attempts"]]
     assert found == [(1, 1), (2, 2)]
 
@@ -351,7 +351,7 @@ async def test_a_range_is_read_with_its_outcomes(node, db):
     found = await read_finished(
         node.node.service._backend.stories, leader(node), range(1, 150), (), with_durations=True
     )
-    assert [n for n, one in found.items() if one.outcome != "succeeded"] == [50, 100, 149]
+    assert [n for n, one in found.items() if one.status != "succeeded"] == [50, 100, 149]
     assert [len(one.attempts) for one in found.values()] == [1] * 148 + [0]
 
 
@@ -437,7 +437,7 @@ async def test_outcomes_follow_their_events_through_a_split(db):
         await trio.sleep(2)
     assert await outcome(db) == before
     found = [await outcome(db, name) for name in "bcde"]
-    assert [one.ended_as for one in found] == ["failed", "succeeded", "failed", None]
+    assert [one.status for one in found] == ["failed", "succeeded", "failed", "retrying"]
     assert [[one.ended_as for one in now.attempts] for now in found] == [
         [name] for name in ("failed", "succeeded", "failed", "nacked")
     ]
@@ -477,7 +477,7 @@ async def test_reporting_needs_consume_and_reading_needs_read(clock):
                 (await anext(events)).report("failed")
             with pytest.raises(AuthError):
                 await outcome(db)
-        assert (await outcome(admin)).ended_as == "failed"
+        assert (await outcome(admin)).status == "failed"
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ import trio
 
 from chronosdb.client import InvalidArgument
 from chronosdb.node.fired import running
+from chronosdb.node.fired.holders import Holders
 from chronosdb.node.fired.reports import Reports
 from chronosdb.wire.statuses import ENDINGS, STATUSES
 from tests.node.fired.reporting import MOVES, STAYS, abandon, leader, start_acked
@@ -41,7 +42,6 @@ async def test_a_job_has_the_ending_that_its_worker_reports(db, ending, is_early
         (await start_acked(events) if is_early else await anext(events)).report(ending)
     assert await status(db) == ending
     assert (await outcome(db)).state == "acked"
-    assert (await outcome(db)).ended_as == STATUSES[ending].ended_as
 
 
 async def test_a_job_runs_after_its_early_ack_for_as_long_as_its_worker_lives(node, db):
@@ -85,14 +85,14 @@ async def test_a_report_can_follow_an_early_ack_in_the_background_at_once(db):
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-async def test_a_worker_can_correct_a_success_that_has_no_result(db, is_early):
+async def test_a_worker_cannot_take_back_a_success(db, is_early):
     await queue_up(db, "a")
     async with consume(db, reserves=is_early) as events:
         event = await start_acked(events) if is_early else await anext(events)
         event.report("succeeded")
         await trio.sleep(1)
         event.report("failed")
-    assert await status(db) == "failed"
+    assert await status(db) == "succeeded"
 
 
 async def test_the_successes_of_quick_jobs_share_their_requests(db, monkeypatch):
@@ -123,7 +123,6 @@ async def test_a_job_is_lost_once_its_worker_is_gone(node, db):
     await trio.sleep(AWAY_S)
     now = await outcome(db)
     assert now.status == "lost"
-    assert now.ended_as is None
     assert "has gone" in now.failures[-1].reason
     assert await listed(db, "lost") == "ab"
     assert leader(node).counters.noted["lost"] == 2
@@ -246,7 +245,9 @@ async def test_a_transaction_without_effects_is_no_early_ack(db):
 
 @pytest.mark.parametrize("order", ["12", "21"])
 @pytest.mark.parametrize(("first", "second"), [("failed", "succeeded"), ("succeeded", "failed")])
-async def test_a_later_attempt_outranks_an_earlier_one(autojump_clock, first, second, order):
+async def test_of_two_attempts_the_one_that_ends_the_job_decides(
+    autojump_clock, first, second, order
+):
     topic = {"ack_timeout_ms": 1000, "backoff_ms": 10}
     async with topic_broker(autojump_clock, topic=topic) as (node, _), node.library() as db:
         await queue_up(db, "a")
@@ -256,7 +257,8 @@ async def test_a_later_attempt_outranks_an_earlier_one(autojump_clock, first, se
             for event, ending in map(endings.get, order):
                 event.report(ending)
                 await trio.sleep(0.4)
-        assert await status(db) == second
+        # A late failure ends no job that a later attempt has.
+        assert await status(db) == (second if order == "21" else "succeeded")
 
 
 async def test_an_ack_of_a_batch_does_not_overtake_its_reports(db):
@@ -383,12 +385,10 @@ async def test_a_listing_of_a_group_that_is_deleted_meanwhile_is_empty(node, db,
     await queue_up(db, "a")
     async with consume(db) as events:
         (await anext(events)).report("failed")
-    give_way = type(leader(node)).give_way
 
-    async def delete_first(self):
-        monkeypatch.setattr(type(self), "give_way", give_way)
+    async def delete_first(_):
         async with node.library() as other:
             await other.delete_group("t", "g")
 
-    monkeypatch.setattr(type(leader(node)), "give_way", delete_first)
+    monkeypatch.setattr(Holders, "inquire", delete_first)
     assert await listed(db, "failed") == ""

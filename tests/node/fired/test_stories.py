@@ -69,7 +69,7 @@ async def test_a_story_follows_an_event_through_its_dead_letter_to_its_ack(autoj
         await (await events.receive(1)).ack()
         now = await outcome(db)
         assert now.state == "acked"
-        assert [one.attempt for one in now.failures] == [1, 2, 1]
+        assert [one.attempt for one in now.failures] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("restart", ["stop", "crash", "rebuild"])

@@ -176,19 +176,19 @@ async def test_fired_events_have_outcomes_and_a_table(autojump_clock, start):
         await trio.sleep(2)
         query = {"by": "fired", "newest_first": True, "limit": 2}
         events = await api.pages("/topics/t/replay", outcomes=True, **query)
-        assert [(one["outcome"], one.get("reason")) for one in reversed(events)] == [
+        assert [(one["status"], one.get("reason")) for one in reversed(events)] == [
             ("succeeded", None),
             ("failed", "no"),
-            ("unfinished", None),
+            ("running", None),
             ("succeeded", None),
             ("retrying", "busy"),
-            ("unfinished", None),
+            ("running", None),
         ]
-        assert ids(await api.pages("/topics/t/replay", outcome="failed", **query)) == ["e1"]
+        assert ids(await api.pages("/topics/t/replay", status="failed", **query)) == ["e1"]
         table = await api.get("/topics/t/tasks")
-        assert [(row["task"], row["runs"], row["outcomes"]) for row in table["tasks"]] == [
+        assert [(row["task"], row["runs"], row["statuses"]) for row in table["tasks"]] == [
             ("bill", 2, {"failed": 1, "retrying": 1}),
-            (None, 2, {"unfinished": 2}),
+            (None, 2, {"running": 2}),
             ("mail", 2, {"succeeded": 2}),
         ]
         assert 2000 <= table["tasks"][2]["mean_ms"] <= table["tasks"][2]["max_ms"] < 3000

@@ -80,6 +80,7 @@ def example_records() -> list[Draft]:
         *hide(Hidden(2, PendingSet(), PendingSet()), 100, second, 1),
         records.loans(records.LoanChange("g", [records.LoanEnd(0, 1, 1, "failed", 9)]), second, 1),
         attempts.draft(attempts.Attempts("g", [(None, attempts.pack([attempt]))]), second, 1),
+        records.rerun("g", [records.RetryRow(0, 2, second, 0)], second, 1),
         records.seal(second, 1),
     ]
 

@@ -333,11 +333,11 @@ class DeadLetters:
         rate: float | None = None,
         progress: Callable[[int], object] | None = None,
     ) -> int:
-        """Deliver dead letters again to the groups that failed, and return their number.
+        """Run the jobs of dead letters again in the groups that failed, and return their number.
 
-        Each event keeps its id, key, headers and payload, is due immediately, and starts again at
-        attempt 1. Other groups do not receive it. An interrupted retry is safe to repeat. Letters
-        whose group no longer exists stay listed, and a warning is logged.
+        Each job is due immediately and may fail `max_attempts` times again, while its attempts go on
+        counting. An interrupted retry is safe to repeat. Letters whose group no longer exists stay
+        listed, and a warning is logged.
 
         Args:
             topic: The topic whose dead letters are retried.

@@ -130,7 +130,7 @@ def retry(
 ) -> None:
     """Deliver dead letters of TOPIC again to the group that failed.
 
-    Select them by ID, filters or --all. The events keep their ids and start again at attempt 1.
+    Select them by ID, filters or --all. Each job goes on with its next attempt.
     Other consumer groups do not receive them.
     """
     _require_selection(ids, group, everything or bool(_given(where)))

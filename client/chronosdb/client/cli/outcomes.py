@@ -10,6 +10,7 @@ from chronosdb.client.cli.values import bytes_text, format_time, struct_json
 
 _REPORTED: Final[dict[tuple[str, str | None], str]] = {
     ("acked", "failed"): "acked, but the job failed",
+    ("acked", "terminated"): "acked, but the job failed",
     ("acked", "retried"): "acked, and retried as a new event",
 }
 
@@ -31,7 +32,7 @@ def outcome_as_json(outcome: GroupOutcome) -> dict[str, Any]:
 
 def summary(outcome: GroupOutcome, word: str | None = None) -> str:
     """Describe an outcome in one line, without its failures. `word` replaces its state."""
-    parts: list[str] = [word or _REPORTED.get((outcome.state, outcome.ended_as), outcome.state)]
+    parts: list[str] = [word or _REPORTED.get((outcome.state, outcome.status), outcome.state)]
     if outcome.attempt:
         parts.append(f"attempt {outcome.attempt}")
     if outcome.next_ts is not None:
@@ -59,7 +60,7 @@ def summary(outcome: GroupOutcome, word: str | None = None) -> str:
 def outcome_rows(outcome: GroupOutcome) -> list[tuple[str, object]]:
     """Describe an outcome with its failures, and the last traceback."""
     traceback = next((one.traceback for one in reversed(outcome.failures) if one.traceback), "")
-    is_final = outcome.ended_as == "failed" or outcome.status == "lost"
+    is_final = outcome.status in {"failed", "terminated", "lost", "purged"}
     reported = outcome.failures[-1] if outcome.failures and is_final else None
     return [
         ("group", f"{outcome.group}: {summary(outcome)}"),

@@ -75,8 +75,8 @@ def format_share(share: float | None) -> str:
 
 
 def struct_json(value: Any) -> dict[str, Any]:
-    """Convert a msgspec struct to a dict of its fields."""
-    return {name: getattr(value, name) for name in value.__struct_fields__}
+    """Convert a msgspec struct to a dict of its public fields."""
+    return {name: getattr(value, name) for name in value.__struct_fields__ if name[0] != "_"}
 
 
 def bytes_fields(name: str, value: bytes | None) -> dict[str, str | None]:

@@ -37,12 +37,14 @@ def ready(
     )
 
 
-def encode(result: Any, dead_ts: int | None = None, *, is_lean: bool = False) -> bytes:
+def encode(
+    result: Any, failed_ts: int | None = None, *, is_dead: bool = False, is_lean: bool = False
+) -> bytes:
     """Encode a result. Raises ValueError if its arguments and return value are too large.
 
-    `dead_ts` marks the result of a dead letter. It is the due time of the event that has failed the
-    task, so an event that is due later is a retry of the letter. A lean record leaves the arguments
-    to the task's event.
+    `failed_ts` is the due time of the event that has failed the task, so a delivery that is due later
+    runs it again. `is_dead` marks the result of a dead letter. A lean record leaves the arguments to
+    the task's event.
     """
     task = result.task
     record = {
@@ -60,8 +62,8 @@ def encode(result: Any, dead_ts: int | None = None, *, is_lean: bool = False) ->
     }
     if is_lean:
         del record["args"], record["kwargs"]
-    if dead_ts is not None:
-        record["dead_ts"] = dead_ts
+    if failed_ts is not None:
+        record["dead_ts" if is_dead else "failed_ts"] = failed_ts
     text = json.dumps(record, ensure_ascii=False, default=dt.datetime.isoformat)
     payload = text.encode(errors="backslashreplace")  # JSON has the same escape for a surrogate.
     adds_values = result.status == "SUCCESSFUL" or not result.worker_ids
@@ -115,9 +117,18 @@ def queue_of(payload: bytes) -> tuple[str, int]:
 
 
 def dead_ts_of(payload: bytes) -> int | None:
-    """Return the `dead_ts` with which a result was encoded."""
+    """Return the `failed_ts` of a dead letter's result."""
     dead_ts: int | None = json.loads(payload).get("dead_ts")
     return dead_ts
+
+
+def is_run_again(payload: bytes, schedule_ts: int) -> bool:
+    """Tell whether a result is of a failure, and an event became due after that."""
+    record = json.loads(payload)
+    failed_ts = record.get("dead_ts", record.get("failed_ts"))
+    if failed_ts is None and record["status"] == "FAILED":  # It is from before 0.13.0.
+        failed_ts = dt.datetime.fromisoformat(record["finished_at"]).timestamp() * 1000
+    return failed_ts is not None and schedule_ts > failed_ts
 
 
 def update(result: Any, **fields: object) -> None:

@@ -122,8 +122,8 @@ class Runner:
         saved = self._topics.saved_result(result_id)
         try:
             dead_ts = records.dead_ts_of(saved) if saved else None
-            if dead_ts is not None and event.schedule_ts > dead_ts:
-                saved = None  # A dead letter that is retried starts anew.
+            if saved and records.is_run_again(saved, event.schedule_ts):
+                saved = None  # It starts anew.
             result = records.decode(
                 saved or event.payload, result_id, self._backend.alias, event.payload
             )
@@ -214,7 +214,7 @@ class Runner:
         The result comes first, so that no further delivery runs the task.
         """
         is_dead = self._backend.config.dead_letters and not event.is_stopping
-        payload = records.encode(result, event.schedule_ts if is_dead else None)
+        payload = records.encode(result, event.schedule_ts, is_dead=is_dead)
         self._save_patiently(result.id, payload)
         if event.has_seen_stop:
             return
@@ -318,8 +318,10 @@ class Runner:
         except TaskAbandoned as error:
             records.fail(result, error)
             telemetry.describe(result.task.module_path, error)
-            dead_ts = watch.schedule_ts if self._backend.config.dead_letters else None
-            self._finish(result_id, records.encode(result, dead_ts), watch)
+            is_dead = self._backend.config.dead_letters
+            self._finish(
+                result_id, records.encode(result, watch.schedule_ts, is_dead=is_dead), watch
+            )
             self._announce_failure(result)
 
     def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:

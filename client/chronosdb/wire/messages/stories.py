@@ -5,7 +5,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
 
-from chronosdb.wire.choices import AttemptEnding, JobEnding, JobStatus, OutcomeState
+from chronosdb.wire.choices import AttemptEnding, JobStatus, OutcomeState
 from chronosdb.wire.errors import Conflict
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import (
@@ -101,11 +101,10 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         stop_ts: When a stop of its running attempt was requested. The state is "running" until
             the handler has ended, and then "stopped", or "acked" if the handler finished first.
         stopped_by: The user who requested that stop.
-        ended_as: A coarser form of `status`: "succeeded", "failed", "retried" or None.
         attempts: The last ten attempts that have ended, oldest first, if the group has `history`.
         status: What is known of the job, whereas `state` describes its delivery: "waiting",
             "running", "retrying", "succeeded", "failed", "lost", "retried", "ignored", "cancelled",
-            "terminated", "expired", "skipped" or "unknown".
+            "terminated", "expired", "purged", "skipped" or "unknown".
         result_json: A succeeded job's result as JSON text, or None; see `result`.
         result_bytes: The size of that result, or 0. If the results of all groups do not fit into
             one story, some have only this size: ask for the story in their `group`.
@@ -126,7 +125,8 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     started_ts: int | None = None
     stop_ts: int | None = None
     stopped_by: str | None = None
-    ended_as: JobEnding | None = None
+    #: Only clients of feature level 9 read this coarser form of `status`.
+    _ended_as: str | None = None
     attempts: list[Attempt] = field(default_factory=list)
     status: JobStatus | None = None
     result_json: str | None = None

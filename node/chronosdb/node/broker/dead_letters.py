@@ -254,7 +254,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
             expires_ms = batch.expires(i)
             if not source.may_show(offset):
                 group.skip([run], SettleReason.PURGED)
-            elif expires_ms is not None:
+            elif expires_ms is not None and not group.saved.is_rerun(letter.position):
                 source.deliveries.end_expired(group, [run], expires_ms)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None
@@ -277,6 +277,9 @@ def _copy(
 ) -> Row:
     """Copy an event for the dead-letter topic: the same key and payload, with extra headers."""
     _, original = as_published(*event)
+    reruns = source.groups[letter.group].reruns
+    first = reruns.get(letter.position) if reruns else None
+    rerun = None if first is None else (first.attempt, first.due_ms)
     failure = FailureInfo(
         reason=letter.reason,
         group=letter.group,
@@ -289,7 +292,7 @@ def _copy(
         **(asdict(letter.error) if letter.error else {}),
     )
     return Row(
-        message_id=letter_id(source, letter.group, letter.since_ms, letter.position),
+        message_id=letter_id(source, letter.group, letter.position, rerun),
         due_ms=NOW,
         key=original.key,
         meta=with_failure_info(original.meta, failure),
@@ -298,8 +301,9 @@ def _copy(
     )
 
 
-def letter_id(source: Partition, group: str, since_ms: int, position: int) -> bytes:
-    """Return the id that an event gets when it becomes a dead letter of a group."""
+def letter_id(source: Partition, group: str, position: int, rerun: tuple[int, int] | None) -> bytes:
+    """Return the id of a job's dead letter. `rerun` is the attempt and time of its last, if any."""
     partition = source.ancestry.fired_in(source.id.partition, position)
-    origin = source.id.topic_id, partition, group, since_ms, position
+    since_ms = source.groups[group].since_ms
+    origin = source.id.topic_id, partition, group, since_ms, position, *(rerun or ())
     return b"dlq-" + hashlib.blake2b(repr(origin).encode(), digest_size=16).hexdigest().encode()

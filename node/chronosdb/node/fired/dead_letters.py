@@ -4,23 +4,24 @@ A consumer group without members, the redrive group, tracks which letters have b
 created on first use. Marking a letter writes a SETTLE record for that group, and resetting the
 group makes all letters unhandled again.
 
-A retry returns a letter to the group that failed, under its original id. The leader of a
-dead-letter partition copies letters to their topic as targeted events, and then marks them. A
-copy's id is derived from its letter, so a retry that is interrupted and repeated, or run twice at
-once, stores each event once.
+The leader of a dead-letter partition first has the letters' jobs changed (`resolving.py`), and then
+marks the letters. If a job is gone, or cannot be run again in its place, a retry publishes a *copy*:
+a targeted event, which only the group that failed receives. A copy's id is derived from its letter.
+So a retry that is interrupted and repeated, or run twice at once, runs each job once.
 """
 
 import hashlib
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final, Literal, TypeAlias
 
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.fired.resolving import resolve_jobs
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.metadata.metadata import Metadata
@@ -32,11 +33,13 @@ from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters, RetryLetters
+from chronosdb.node.peers.task_messages import FailedJob, ResolveJobs
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.raft import TopicInfo
 from chronosdb.sched import Grant, RunSet
+from chronosdb.sched.retry import ATTEMPTS_MAX
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
@@ -57,12 +60,7 @@ _GATHERED_RUNS: Final = 64
 #: A redriven dead letter counts as acked, because its event is back in the source topic.
 _SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason.PURGED}
 
-
-class _Copy(NamedTuple):
-    """A letter, and the event that retries it."""
-
-    letter: Letter
-    row: Row
+_Action: TypeAlias = Literal["rerun", "purged", "redriven"]
 
 
 class DeadLetters:
@@ -74,6 +72,7 @@ class DeadLetters:
         self._consumers = consumers
         self._metadata = metadata
         self._router.serve(RetryLetters, self._retry_page)
+        self._router.serve(ResolveJobs, partial(resolve_jobs, broker, consumers))
 
     async def retry(
         self,
@@ -117,10 +116,20 @@ class DeadLetters:
 
     async def settle(self, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
         """Record that letters were redriven or purged, so that they are no longer listed."""
-        await self._mark(leader, decode_runs(request.runs), _SETTLE_REASONS[request.outcome])
+        runs = RunSet(decode_runs(request.runs))
+        action: _Action = "purged" if request.outcome == "purged" else "redriven"
+        start = 0
+        while self._has_level and (left := runs.overlaps(start, leader.end_position)):
+            page = await read_page(leader, left[0][0], min(MAX_PAGE_ROWS, left[-1][1] - left[0][0]))
+            letters = [one for one in Selection().of(page) if one.position in runs]
+            await self._resolve(leader, letters, action)
+            start = page.next or leader.end_position
+        await self._mark(leader, runs, _SETTLE_REASONS[request.outcome])
         return m.Done(NO_REQUEST)
 
-    async def _mark(self, leader: Partition, runs: Iterable[Run], reason: SettleReason) -> None:
+    async def _mark(
+        self, leader: Partition, runs: Collection[Run] | RunSet, reason: SettleReason
+    ) -> None:
         """Durably mark letters as handled.
 
         Raises:
@@ -137,6 +146,7 @@ class DeadLetters:
             found.deliveries.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
         if (error := await reply.get()) is not None:
             raise error
+        found.deliveries.spare_hook(runs)
 
     async def _retry_page(self, leader: Partition, request: RetryLetters) -> m.DeadLettersRetried:
         """Retry the matching letters in one page of a partition."""
@@ -149,57 +159,107 @@ class DeadLetters:
         start, stop = request.positions
         settle = partial(self._mark, leader, reason=SettleReason.ACKED)
         await settle(())  # Creates the redrive group, whose start time is part of each copy's id.
-        copies, start = await _gather(self._broker.partition(name, index), request, start, stop)
-        stored = await self._copy(leader, copies)
-        await settle(stored)
+        leader = self._broker.partition(name, index)
+        letters, start = await _gather(leader, request, start, stop)
+        unfit = await self._resolve(leader, letters, "rerun")
+        copied = await self._copy(leader, unfit)
+        await self._resolve(leader, copied, "redriven")
+        skipped = {one.position for one in unfit} - {one.position for one in copied}
+        await settle(RunSet((at, at + 1) for one in letters if (at := one.position) not in skipped))
         remaining = [(index, start, stop)] if start < stop else []
-        return m.DeadLettersRetried(NO_REQUEST, len(stored), len(copies) - len(stored), remaining)
+        return m.DeadLettersRetried(
+            NO_REQUEST, len(letters) - len(skipped), len(skipped), remaining
+        )
 
-    async def _copy(self, leader: Partition, copies: Sequence[_Copy]) -> RunSet:
-        """Copy the letters of native groups to their topic; return the positions of those stored."""
-        topic = leader.id.topic.removesuffix(SUFFIX)
-        info = self._broker.topic(topic)
-        by_target: defaultdict[int, list[_Copy]] = defaultdict(list)
-        for at, copy in enumerate(copies):
-            if at and not at % _LETTERS_MAX:
-                await leader.give_way()
-            group = self._metadata.view.groups.get((topic, copy.letter.group))
-            if group is not None and group.mode != KAFKA_MODE:  # A fetch hides targeted events.
-                by_target[_target(copy.letter, info)].append(copy)
-        stored = RunSet()
+    @property
+    def _has_level(self) -> bool:
+        return self._broker.feature_level >= ResolveJobs.level
+
+    async def _resolve(
+        self, leader: Partition, letters: Sequence[Letter], action: _Action
+    ) -> list[Letter]:
+        """Have the jobs of some letters changed, and return the letters whose jobs are unfit."""
+        info = self._metadata.view.topics.get(leader.id.topic.removesuffix(SUFFIX))
+        if info is None or not self._has_level:
+            return list(letters)
+        by_target = await _by_target(leader, filter(_has_job, letters), info)
+        resolved = set[int]()
+
+        async def resolve(target: int) -> None:
+            own = by_target[target]
+            request = ResolveJobs(info.name, target, action, list(map(_job_of, own)))
+            done = zip(own, (await self._router.call(request)).resolutions, strict=True)
+            resolved.update(letter.position for letter, word in done if word != "unfit")
+
+        await run_each(by_target, resolve, len(by_target))
+        return [letter for letter in letters if letter.position not in resolved]
+
+    async def _copy(self, leader: Partition, letters: Sequence[Letter]) -> list[Letter]:
+        """Copy the letters of native groups to their topic, and return those that were stored."""
+        info = self._broker.topic(leader.id.topic.removesuffix(SUFFIX))
+        modes = {group.group: group.mode for group in self._broker.groups(info.name)}
+        # A fetch hides targeted events.
+        native = (one for one in letters if modes.get(one.group, KAFKA_MODE) != KAFKA_MODE)
+        redrive = leader.groups.get(REDRIVE_GROUP)
+        copy = partial(_copy_of, leader.id.partition, redrive.since_ms if redrive else None)
+        by_target = await _by_target(leader, native, info)
+        stored: list[Letter] = []
 
         async def publish(target: int) -> None:
-            for letter, _ in await self._publish(info, target, by_target[target]):
-                stored.add(letter.position, letter.position + 1)
+            stored.extend(await self._publish(info, target, by_target[target], copy))
 
         await run_each(by_target, publish, len(by_target))
         return stored
 
-    async def _publish(self, info: TopicInfo, target: int, copies: list[_Copy]) -> list[_Copy]:
+    async def _publish(
+        self, info: TopicInfo, target: int, letters: list[Letter], copy: Callable[[Letter], Row]
+    ) -> list[Letter]:
         """Publish copies in order, splitting a batch that is too large; return those stored."""
-        batch = EventBatch(encode_batch([copy.row for copy in copies]))
+        batch = EventBatch(encode_batch(list(map(copy, letters))))
         try:
             await self._router.publish(info.name, target, batch, info.partitions)
         except InvalidArgument as error:
-            if half := len(copies) // 2:
-                first = await self._publish(info, target, copies[:half])
-                return first + await self._publish(info, target, copies[half:])
+            if half := len(letters) // 2:
+                first = await self._publish(info, target, letters[:half], copy)
+                return first + await self._publish(info, target, letters[half:], copy)
             logger.warning(
                 "cannot retry dead letter %r of topic %s: %s",
-                copies[0].letter.original_id,
+                letters[0].original_id,
                 info.name,
                 error,
             )
             return []
-        return copies
+        return letters
+
+
+async def _by_target(
+    leader: Partition, letters: Iterable[Letter], topic: TopicInfo
+) -> dict[int, list[Letter]]:
+    by_target = defaultdict[int, list[Letter]](list)
+    for at, letter in enumerate(letters):
+        if at and not at % _LETTERS_MAX:
+            await leader.give_way()
+        by_target[_target(letter, topic)].append(letter)
+    return by_target
+
+
+def _has_job(letter: Letter) -> bool:
+    """Tell whether a letter names a delivery. One of a transaction's failed effects does not."""
+    return letter.failure is not None and min(letter.failure.offset, letter.failure.attempts) >= 0
+
+
+def _job_of(letter: Letter) -> FailedJob:
+    assert letter.failure is not None
+    names = letter.original_id.encode(), letter.group, letter.batch.message_id(letter.row)
+    return FailedJob(letter.failure.offset, *names, min(letter.failure.attempts, ATTEMPTS_MAX))
 
 
 async def _gather(
     leader: Partition, request: RetryLetters, start: int, stop: int
-) -> tuple[list[_Copy], int]:
+) -> tuple[list[Letter], int]:
     """Return the next letters that a request selects, and where to go on. A page is one step."""
     wanted = Selection(None if request.ids is None else frozenset(request.ids), request.group)
-    copies: list[_Copy] = []
+    found: list[Letter] = []
     nbytes = 0
     runs = 0
     for number in range(_RETRY_PAGES):
@@ -207,16 +267,14 @@ async def _gather(
             await leader.give_way()
         page = await read_page(leader, start, MAX_PAGE_ROWS)
         letters = [letter for letter in wanted.of(page) if letter.position < stop]
-        room = request.limit - len(copies)
+        room = request.limit - len(found)
         start = letters[room].position if len(letters) > room else page.next or stop
-        copies += (
-            _Copy(one, _copy_of(one, request.partition, page.since_ms)) for one in letters[:room]
-        )
+        found += letters[:room]
         nbytes += len(page.batch)
         runs += sum(one.position + 1 < other.position for one, other in pairwise(letters))
         if start >= stop or len(letters) >= room or nbytes >= STEP_BYTES or runs >= _GATHERED_RUNS:
             break
-    return copies, start
+    return found, start
 
 
 async def read_page(leader: Partition, position: int, limit: int) -> m.DeadLettersPage:
@@ -304,7 +362,7 @@ def _target(letter: Letter, topic: TopicInfo) -> int:
     )
 
 
-def _copy_of(letter: Letter, partition: int, since_ms: int | None) -> Row:
+def _copy_of(partition: int, since_ms: int | None, letter: Letter) -> Row:
     """Return the targeted event that retries a letter of a dead-letter partition."""
     batch = letter.batch
     i = letter.row

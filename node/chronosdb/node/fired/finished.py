@@ -2,15 +2,17 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
-from itertools import groupby
-from typing import Final, NamedTuple, cast
+from itertools import groupby, islice, takewhile
+from typing import Final, NamedTuple
 
 from chronosdb.node.fired.attempts import read_attempts
+from chronosdb.node.fired.level_9_words import outcome_of
 from chronosdb.node.fired.outcomes import OutcomeReader, failures_among, read_failures
 from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.views.outcomes import BLOCK, Mark
-from chronosdb.node.peers.task_messages import FindFailures, JobOutcome, Results, Stretch
+from chronosdb.node.partition.views import failed_jobs
+from chronosdb.node.partition.views.outcomes import Mark
+from chronosdb.node.peers.task_messages import FindFailures, Results, Stretch
 from chronosdb.wire.causes import cause_of
 from chronosdb.wire.choices import JobStatus
 from chronosdb.wire.messages import Attempt, FailedAttempt
@@ -20,27 +22,18 @@ _URGENCY: Final = {status: n for n, status in enumerate(STATUSES)}
 #: The positions that one step of heavy work covers, times the number of groups.
 _STEP_OUTCOMES: Final = 128
 _REASON_CHARS: Final = 200
-#: A search for failures takes this many steps of this many marks, and returns this many positions.
-_SEARCH_STEPS: Final = 32
-_SEARCH_ROWS: Final = 512
+#: The most positions that a search for failures returns.
 _STRETCH: Final = 256
 
 
 class Finished(NamedTuple):
-    """An event's most urgent status in any group. A retried dead letter is an event of its own."""
+    """An event's most urgent status in any group."""
 
     status: JobStatus
     #: The last failure in the group that has this status, unless the job has succeeded since.
     failure: Mark | None
     #: Its attempts in all groups, if they were asked for.
     attempts: list[Attempt]
-
-    @property
-    def outcome(self) -> JobOutcome:
-        """The coarser form of the status, whose "retrying" includes the next attempt."""
-        if self.status in {"waiting", "running"} and self.failure is not None:
-            return "retrying"
-        return cast("JobOutcome", STATUSES[self.status].outcome)
 
 
 async def read_statuses(
@@ -57,7 +50,7 @@ async def read_statuses(
         for one in some:
             failure = one.failure and failures.get(one.failure)
             reason = "" if failure is None else failure.reason or failure.error_type
-            rows.append((one.outcome, reason[:_REASON_CHARS]))
+            rows.append((outcome_of(one.status), reason[:_REASON_CHARS]))
             causes.append("" if failure is None else _cause(failure))
     return Results(rows, [found[position].status for position in positions], causes)
 
@@ -67,38 +60,20 @@ def _cause(failure: FailedAttempt) -> str:
     return cause[:_REASON_CHARS]
 
 
-async def find_failures(leader: Partition, request: FindFailures) -> Stretch:
-    """Serve a `FindFailures` from the marks alone, which a success does not have."""
+def find_failures(leader: Partition, request: FindFailures) -> Stretch:
+    """Serve a `FindFailures` from memory."""
+    failed = leader.outcomes.failed
     stop = request.stop
     start = min(max(request.start, leader.first_position), stop)
-    blocks = _STRETCH // BLOCK
-    for _ in range(_SEARCH_STEPS):
-        await leader.give_way()
-        # Marks can only be read forwards. A search backwards fits its steps to their density, and
-        # one block is always read whole.
-        low = (
-            max(start, ((stop - 1) // BLOCK + 1 - blocks) * BLOCK)
-            if request.newest_first
-            else start
-        )
-        found, reached = await leader.read(
-            leader.outcomes.maybe_failed, None, low, stop, _SEARCH_ROWS
-        )
-        if request.newest_first and reached < stop:
-            blocks = max(1, blocks // 4)
-        elif runs := list(found):
-            edge = runs[-1][1] - _STRETCH if request.newest_first else runs[0][0]
-            near = found.overlaps(edge, edge + _STRETCH)
-            return Stretch(near[0][0], near[-1][1])
-        elif request.newest_first:
-            stop = low
-            blocks *= 4
-        else:
-            start = reached
-        if start >= stop:
-            stop = min(stop, request.start) if request.newest_first else stop
-            break
-    return Stretch(stop, stop) if request.newest_first else Stretch(start, start)
+    if request.newest_first:
+        last = failed.last_before(stop)
+        stop = start if last is None else max(start, last + 1)
+        start = max(start, stop - _STRETCH)
+    found = takewhile(lambda at: at < stop, failed.following(None, failed_jobs.STATUSES, start))
+    if not (near := list(islice(found, _STRETCH))):
+        edge = min(request.start, request.stop) if request.newest_first else stop
+        return Stretch(edge, edge)
+    return Stretch(near[0], max(at for at in near if at < near[0] + _STRETCH) + 1)
 
 
 async def read_finished(

@@ -137,6 +137,7 @@ async def _unfinished(
         for row, (offset, position) in enumerate(events[first : first + batch.count]):
             expires_ms = batch.expires(row)
             is_expired = expires_ms is not None and expires_ms <= reached_ms
+            is_expired &= not any(group.is_rerun(position) for group in leader.groups.values())
             if not is_expired or may_run(position):
                 found.append(Unfinished(offset, position, batch.key(row), is_expired))
 

@@ -7,18 +7,19 @@ from msgspec.structs import astuple, replace
 
 from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.fired.holders import Holders
+from chronosdb.node.fired.level_9_words import ending_of
 from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.partition.delivering.holds import Hold
 from chronosdb.node.partition.notes import read_notes
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
-from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
+from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group, since_rerun
 from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
 from chronosdb.sched.group import GIVEN_UP
 from chronosdb.wire.choices import JobStatus, OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
-from chronosdb.wire.statuses import ENDINGS, STATUSES
+from chronosdb.wire.statuses import ENDINGS
 
 _STATES: Final[dict[int, str]] = {
     SettleReason.DEAD_LETTERED: "dead",
@@ -55,7 +56,7 @@ def next_retries(leader: Partition, group: str, start: int, limit: int) -> Retry
 
 
 def settled_state(
-    leader: Partition, group: str, position: int, marks: Iterable[Mark]
+    leader: Partition, group: str, position: int, marks: Sequence[Mark]
 ) -> str | None:
     """Return why a group is done with an event, or None if it is not. `marks` are its own."""
     outcomes = leader.outcomes
@@ -66,9 +67,15 @@ def settled_state(
     return "skipped" if position < outcomes.start_of(group) else _settled_as(marks)
 
 
-def _settled_as(marks: Iterable[Mark]) -> str:
+def letter_of(leader: Partition, group: str, position: int, marks: Sequence[Mark]) -> bytes:
+    """Return the id of the dead letter that a job has, or will get if it fails now."""
+    rerun = next((mark.noted for mark in marks if mark.is_rerun), None)
+    return letter_id(leader, group, position, rerun)
+
+
+def _settled_as(marks: Sequence[Mark]) -> str:
     is_stopped = False
-    for mark in marks:
+    for mark in since_rerun(marks):
         is_stopped |= mark.tag == records.STOP_REQUEST
         if mark.tag in _STATES:
             return (
@@ -84,12 +91,14 @@ def status_of(
     outcomes = leader.outcomes
     if state == "skipped" and position < outcomes.start_of(group):
         state = state if outcomes.is_skipped(group, position) else _settled_as(marks)
+    noted = deciding_mark(marks) if marks else None
     if state != "acked":
-        return _STATUSES[state]
-    if (noted := deciding_mark(marks)) is not None and noted.outcome is not None:
+        resolved = noted.outcome if noted and state == "dead" and noted.is_resolution else None
+        return resolved or _STATUSES[state]
+    if noted is not None and noted.outcome is not None:
         is_untracked = noted.outcome == "running" and not outcomes.early.runner_of(group, position)
         return "unknown" if is_untracked else noted.outcome
-    latest = [mark for mark in marks if mark.is_attempt][-1:]
+    latest = [mark for mark in since_rerun(marks) if mark.is_attempt][-1:]
     # Compaction keeps an event without the records of its notes.
     is_forgotten = not marks and position < leader.events.compacted_end
     is_early = any(mark.is_early_ack for mark in latest)
@@ -98,12 +107,13 @@ def status_of(
     return "succeeded"
 
 
-def deciding_mark(marks: Iterable[Mark]) -> Mark | None:
-    """Return the note that gives an acked job its status.
+def deciding_mark(marks: Sequence[Mark]) -> Mark | None:
+    """Return the note that gives a settled job its status.
 
     It belongs to the latest attempt. Within that, the worker's own word on the job's end counts most.
+    No note follows an ending, except in the logs of versions before 0.13.0.
     """
-    notes = [mark for mark in marks if mark.outcome]
+    notes = [mark for mark in since_rerun(marks) if mark.outcome]
     return max(notes, key=lambda one: (one.noted[0], one.outcome in ENDINGS, one.lsn), default=None)
 
 
@@ -117,7 +127,11 @@ class MarkReader:
 
     async def of(self, group: str, position: int) -> list[Mark]:
         """Return a group's marks of one position, oldest first. They hold until the next `await`."""
-        marks = (await self._leader.read(self._block, position // BLOCK)).get(group, ())
+        return await self._leader.read(self.now, group, position)
+
+    def now(self, group: str, position: int) -> list[Mark]:
+        """Do as `of`, inside `Partition.read` or a proposal's decision."""
+        marks = self._block(position // BLOCK).get(group, ())
         return [mark for mark in marks if mark.start <= position < mark.stop]
 
     def _block(self, block: int) -> dict[str, list[Mark]]:
@@ -160,7 +174,7 @@ class OutcomeReader:
         outcome = with_status(outcome, status)
         if status == "running":
             outcome = self._while_running(outcome, position, marks)
-        for stop_ms, user in filter(None, (mark.stop_request for mark in marks)):
+        for stop_ms, user in filter(None, (mark.stop_request for mark in since_rerun(marks))):
             outcome = replace(
                 outcome, stop_ts=self._leader.times.to_clock(stop_ms), stopped_by=user
             )
@@ -216,7 +230,7 @@ class OutcomeReader:
         if state is None and position in leader.groups[group].stopping:
             return self._stopping(group, position)
         if state == "dead" or (state is None and self._is_given_up(group, position)):
-            name = letter_id(leader, group, leader.groups[group].since_ms, position)
+            name = letter_of(leader, group, position, marks)
             return GroupOutcome(group, "dead", letter_id=name.decode())
         if state is not None:
             return GroupOutcome(group, cast("OutcomeState", state))
@@ -225,6 +239,7 @@ class OutcomeReader:
             outcome.state != "running"
             and expires_ms is not None
             and expires_ms <= self._now.wall_ms
+            and not leader.groups[group].is_rerun(position)
         ):
             return GroupOutcome(group, "expired")  # It is settled once a member asks for events.
         if outcome.state != "running" and outcome.worker is None:
@@ -275,8 +290,8 @@ class OutcomeReader:
 
 
 def with_status(outcome: GroupOutcome, status: JobStatus) -> GroupOutcome:
-    """Return an outcome with a status, and with the `ended_as` that follows from it."""
-    return replace(outcome, status=status, ended_as=STATUSES[status].ended_as)
+    """Return an outcome with a status."""
+    return replace(outcome, status=status, _ended_as=ending_of(status))
 
 
 async def read_failures(leader: Partition, marks: Iterable[Mark]) -> dict[Mark, FailedAttempt]:

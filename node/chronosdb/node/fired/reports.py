@@ -1,7 +1,8 @@
 """Takes workers' reports of their jobs, and decides which of them give a job its status (I45).
 
-A report that does so becomes a note with an outcome, in the same record as the job's ack. A later
-attempt outranks an earlier one. The earlier one's failure then only joins the story's failures.
+A report that does so becomes a note with an outcome, in the same record as the job's ack. The first
+committed ending is final (I47). A failure that comes after it, or while a later attempt has the job,
+only joins the story's failures.
 """
 
 import struct
@@ -15,7 +16,7 @@ from msgspec.structs import astuple, replace
 from chronosdb.common.json_payload import check_json_text
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
-from chronosdb.node.fired.outcomes import MarkReader, deciding_mark, settled_state
+from chronosdb.node.fired.outcomes import MarkReader, deciding_mark, settled_state, status_of
 from chronosdb.node.fired.result_room import ResultRoom
 from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.groups.consumers import Consumers
@@ -143,6 +144,7 @@ class _Report:
         self._moved = [one for one in known if one.position not in group.queue.visible]
         #: Those of the jobs that something else has settled.
         self._marks: dict[int, list[Mark]] = {}
+        self._reader = MarkReader(leader)
 
     async def pass_on(self) -> None:
         """Report the events that a split has moved, before their acks end the loans here."""
@@ -152,14 +154,31 @@ class _Report:
             await await_callback_in_time(send)
 
     async def read_marks(self) -> None:
-        """Read what is known of the settled jobs. Raises Overloaded if the group is reset."""
-        reader = MarkReader(self._leader)
-        name = self._group.name
-        for one in filter(_changes_status, self.own):
-            if not (self._is_open(one) or self._runs_here(one)):
-                self._marks[one.position] = await reader.of(name, one.position)
-        if self._leader.deliveries.queue(name) is not self._group.queue:
-            raise Overloaded(f"group {name!r} was reset or deleted during a report; try again")
+        """Read what is committed of the settled jobs. Raises Overloaded if the group is reset."""
+        group = self._group
+        changing = list(filter(_changes_status, self.own))
+        if all(self._is_open(one) or self._is_own_turn(one) for one in changing):
+            return
+        while True:
+            self._marks = await self._leader.read(self._marks_of, changing)
+            if self._leader.deliveries.queue(group.name) is not group.queue:
+                raise Overloaded(
+                    f"group {group.name!r} was reset or deleted during a report; try again"
+                )
+            if not any(map(group.is_ending, self._marks)):
+                return
+            await await_callback_in_time(group.flush)
+
+    def _marks_of(self, reported: Sequence[m.Reported]) -> dict[int, list[Mark]]:
+        return {
+            one.position: self._reader.now(self._group.name, one.position)
+            for one in reported
+            if not (self._is_open(one) or self._is_own_turn(one))
+        }
+
+    def _is_own_turn(self, one: m.Reported) -> bool:
+        """Tell whether only this attempt can give its acked job an ending."""
+        return self._runs_here(one) and one.position not in self._group.noting
 
     def write(self, outcome: Outcome) -> None:
         """Queue the notes and the acks, and call `outcome` when all are durable."""
@@ -168,7 +187,9 @@ class _Report:
             self._add_history(writes.add())
         succeeded = []
         for one in filter(_changes_status, self.own):
-            if one.ended_as == "succeeded" and not one.result_json and self._runs_here(one):
+            if self._precedes_rerun(one):
+                continue
+            if one.ended_as == "succeeded" and not one.result_json and self._is_own_turn(one):
                 succeeded.append(one)
             elif one.ended_as != "running" or not self._runs_here(one):
                 self._end(one, self._note_of(one), writes)
@@ -179,6 +200,12 @@ class _Report:
         for one in filter(_changes_status, self._moved):
             self._end(one, None, writes)
         writes.seal()
+
+    def _precedes_rerun(self, one: m.Reported) -> bool:
+        """Tell whether this is a late word on the failure after which its job was run again."""
+        reruns = self._group.saved.reruns
+        first = reruns.get(one.position) if reruns else None
+        return first is not None and one.attempt < first.attempt and one.ended_as != "succeeded"
 
     def _add_history(self, outcome: Outcome) -> None:
         attempts = self._group.attempts
@@ -208,11 +235,8 @@ class _Report:
         if one.ended_as == "running":  # Unless this is its ack, its worker has come back.
             is_news = self._is_open(one) or (last is not None and last.outcome == "lost")
             return _note(self._group.name, self.worker, one) if is_news else None
-        if one.ended_as == "succeeded" and not one.result_json:
-            # The ack says that by itself, or a note does whose result must stay.
-            is_noted = last and last.outcome == "succeeded" and last.noted[0] == one.attempt
-            if is_noted or not (one.was_acked or last):
-                return None
+        if one.ended_as == "succeeded" and not (one.result_json or one.was_acked or marks):
+            return None  # The ack says that by itself.
         host = self._group.host
         # An erasure withdraws its events, and removes only the texts that precede it (I25).
         if host.withdrawn(*_run(one)):
@@ -220,36 +244,34 @@ class _Report:
         elif (one.reason or one.error) and not host.committer.has_space():
             one = replace(one, reason="", error=None)
         note = _note(self._group.name, self.worker, one)
-        if marks is not None and self._is_outranked(one, marks):
-            return replace(note, outcome="") if one.ended_as in FAILED_OUTCOMES else None
+        if self._is_overtaken(one) or (marks is not None and self._is_outranked(one, marks)):
+            is_known = any(mark.is_failure and mark.noted[0] == one.attempt for mark in marks or ())
+            is_news = one.ended_as in FAILED_OUTCOMES and not (is_known and last)
+            return replace(note, outcome="") if is_news else None
         return note
 
-    def _is_outranked(self, one: m.Reported, marks: Sequence[Mark]) -> bool:
-        """Tell whether a settled job has its status from something else than this attempt."""
-        if settled_state(self._leader, self._group.name, one.position, marks) not in {
-            "acked",
-            None,
-        }:
-            return True
-        if (last := deciding_mark(marks)) is not None:
-            return last.noted[0] > one.attempt or _has_ended(one, last)
-        if one.was_acked:
+    def _is_overtaken(self, one: m.Reported) -> bool:
+        """Tell whether an attempt has failed after its lease, while a later one may yet succeed."""
+        if one.ended_as != "failed" or not self._is_open(one):
             return False
-        # A plain ack has no attempt number. But it is not this worker's, or this attempt has failed.
-        has_failed = any(mark.is_failure and mark.noted[0] >= one.attempt for mark in marks)
-        return has_failed or (self._acks and one.attempt == 1)
+        return any(
+            lease.attempt > one.attempt for *_, lease in self._group.queue.leases(*_run(one))
+        )
+
+    def _is_outranked(self, one: m.Reported, marks: Sequence[Mark]) -> bool:
+        """Tell whether a settled job has its ending, or has gone on to a later attempt."""
+        job = self._leader, self._group.name, one.position
+        if settled_state(*job, marks) != "acked" or status_of(*job, "acked", marks) in ENDINGS:
+            return True
+        return any(mark.noted[0] > one.attempt for mark in marks if mark.outcome or mark.is_rerun)
 
     def _end(self, one: m.Reported, note: FailureNote | None, writes: AllOutcomes) -> None:
         """Queue an attempt's note, with its ack if that is due."""
         group = self._group
         run = _run(one)
         lease = self._lease(one)
-        for *_, later in group.leases.leases(*run) if note and note.outcome else ():
-            if later.attempt > one.attempt and (
-                self._acks or self._holder(later, one) != self.worker
-            ):
-                group.await_later_attempt(one.position, later)
-        if self._acks or (lease is not None and lease.member != PARENT):
+        is_ack = self._acks or (lease is not None and lease.member != PARENT)
+        if is_ack and not self._is_overtaken(one):
             member = FORMER_HOLDER if lease is None else lease.member
             group.ack([run], writes.add(), member=member, timings=None, note=note)
         elif note is not None:
@@ -286,16 +308,6 @@ class _Report:
 def _changes_status(one: m.Reported) -> bool:
     """Tell whether a report says more than a job's progress, or the times of a failed attempt."""
     return one.was_acked if one.ended_as == "running" else one.ended_as in (*ENDINGS, "unknown")
-
-
-def _has_ended(one: m.Reported, last: Mark) -> bool:
-    """Tell whether an attempt has its ending already, which a further report does not replace."""
-    if last.noted[0] != one.attempt or last.outcome not in ENDINGS:
-        return False
-    is_bare_success = last.outcome == "succeeded" and not last.has_result
-    if one.ended_as in FAILED_OUTCOMES:  # A worker may correct itself in this way.
-        return not (is_bare_success or last.outcome in FAILED_OUTCOMES)
-    return not (is_bare_success and one.result_json)
 
 
 def _run(one: m.Reported) -> Run:

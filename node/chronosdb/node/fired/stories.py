@@ -1,6 +1,6 @@
 """Serves an event's story, the lists of running and retrying events, and requests to retry now.
 
-A dead letter that is retried returns as another event of the same partition. A story follows it,
+A dead letter that is retried as a copy returns as another event of the same partition. A story follows it,
 and so do the requests that name the event by its original id.
 """
 
@@ -17,7 +17,6 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
 from chronosdb.node.fired.attempts import read_attempts
 from chronosdb.node.fired.dead_letters import retry_id
@@ -27,6 +26,7 @@ from chronosdb.node.fired.outcomes import (
     OutcomeReader,
     deciding_mark,
     failures_among,
+    letter_of,
     next_retries,
     read_failures,
     read_results,
@@ -68,8 +68,6 @@ _STEP_ROWS: Final = 64
 _STEP_RETRIES: Final = 512
 #: The oldest retries that a search for their ids reads.
 _SEARCH_RETRIES: Final = 4096
-#: The marks that one page of a listing reads, in its search for failed jobs.
-_SEARCH_ROWS: Final = 512
 #: What an event and its results may take. With its failures, a story must fit into a peer's frame.
 _STORY_BYTES: Final = 5 * 1024 * 1024
 _LETTER_STATES: Final = {None: "listed", "skipped": "purged", "withdrawn": "purged"}
@@ -215,11 +213,10 @@ class Stories:
         positions = [position]
         while True:
             own = await marks.of(group, position)
-            saved = leader.groups.get(group)
-            if saved is None or settled_state(leader, group, position, own) != "dead":
+            if group not in leader.groups or settled_state(leader, group, position, own) != "dead":
                 return _Trail(positions, None)
-            letter = await self._letter(
-                leader, letter_id(leader, group, saved.since_ms, position), key
+            letter = await self.letter(
+                leader.id.topic, letter_of(leader, group, position, own), key
             )
             if len(positions) > _RETRIED_LETTERS_MAX or not letter.retry_id:
                 return _Trail(positions, letter.state)
@@ -228,9 +225,10 @@ class Stories:
                 return _Trail(positions, letter.state)
             positions.append(position := firing.position)
 
-    async def _letter(self, leader: Partition, name: bytes, key: bytes | None) -> LetterFound:
+    async def letter(self, source: str, name: bytes, key: bytes | None) -> LetterFound:
+        """Look up a dead letter of the topic `source`."""
         with suppress(ChronosError):  # The story can be told without the dead-letter topic.
-            topic = self._broker.topic(leader.id.topic + SUFFIX)
+            topic = self._broker.topic(source + SUFFIX)
             index = partition_for(key, name, topic.partitions)
             return await self._broker.router.call(FindLetter(topic.name, index, name))
         return LetterFound(None)
@@ -243,9 +241,9 @@ class Stories:
         empty = memoryview(b"")
         info = await self._broker.lookup(partial(self._broker.group, request.topic, group))
         info = in_force(info, self._broker.all_groups)
-        positions, following = await _candidates(leader, request)
+        positions = _candidates(leader, request)
         if not positions:
-            return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], following)
+            return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], None)
         wanted = _positions(positions[: request.limit])
         holders = Holders(self._consumers, leader)
         due, pages = await leader.events.at_positions(list(wanted), FRAME_BYTES, skip_lost=True)
@@ -279,7 +277,7 @@ class Stories:
             leader.times.column_to_clock(columns[2::3].tobytes()),
             memoryview(encode_batch(rows)) if rows else empty,
             await _explained(leader, told),
-            positions[len(events)] if len(events) < len(positions) else following,
+            positions[len(events)] if len(events) < len(positions) else None,
         )
 
     async def retry_now(self, leader: Partition, request: m.RetryNow) -> m.RetriedNow:
@@ -349,7 +347,7 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
     stored, row, _ = await leader.events.one(found.offset)
     marks = await MarkReader(leader).of(REDRIVE_GROUP, firing.position)
     if (group := leader.groups.get(REDRIVE_GROUP)) is None:
-        return LetterFound("listed")
+        return LetterFound("listed", place=(leader.id.partition, firing.position))
     state = settled_state(leader, REDRIVE_GROUP, firing.position, marks)
     place = (
         leader.id.partition,
@@ -357,7 +355,7 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
         leader.times.to_clock(stored.published_at(row)),
     )
     name = retry_id(request.letter_id, place, group.since_ms)
-    return LetterFound(_LETTER_STATES.get(state, "redriven"), name)
+    return LetterFound(_LETTER_STATES.get(state, "redriven"), name, place[:2])
 
 
 def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply:
@@ -429,27 +427,18 @@ def _wanted(request: m.ListGroupEvents | m.ListJobs) -> Sequence[str]:
     return (request.state,) if request.state else ("running", "retrying")
 
 
-async def _candidates(
-    leader: Partition, request: m.ListGroupEvents | m.ListJobs
-) -> tuple[list[int], int | None]:
-    """Return the positions that a page may list, with the first one of the next page.
-
-    If the search for failures has stopped early, the place to go on from follows them.
-    """
+def _candidates(leader: Partition, request: m.ListGroupEvents | m.ListJobs) -> list[int]:
+    """Return the positions that a page may list, followed by the first one of the next page."""
     group = request.group
     start = max(request.position, leader.first_position)
     limit = request.limit + 1
     wanted = _wanted(request)
-    stop = end = leader.end_position
-    runs: list[Run] = []
-    if not set(wanted).isdisjoint(FAILURES):
-        await leader.give_way()
-        failed, stop = await leader.read(
-            leader.outcomes.maybe_failed, group, start, end, _SEARCH_ROWS
-        )
-        runs += islice(failed, limit)
+    end = leader.end_position
     if group not in leader.groups:
-        return [], None
+        return []
+    visible = leader.events.visible
+    failed = (at for at in leader.outcomes.failed.following(group, wanted, start) if at in visible)
+    runs = list(_positions(list(islice(failed, limit))))
     if "retrying" in wanted:
         runs += _positions(next_retries(leader, group, start, limit)["position"].tolist())
     queue = leader.deliveries.queue(group)
@@ -459,10 +448,8 @@ async def _candidates(
     if "running" in wanted and isinstance(request, m.ListJobs):
         for own in leader.outcomes.early.get(group, {}).values():
             runs += own.overlaps(start, end)[:limit]
-    positions = (at for run in RunSet(runs).overlaps(0, stop) for at in range(*run))
-    visible = leader.history().state.hidden.visible
-    shown = list(islice((at for at in positions if at in visible), limit))
-    return shown, stop if stop < end else None
+    positions = (at for run in RunSet(runs).overlaps(0, end) for at in range(*run))
+    return list(islice((at for at in positions if at in visible), limit))
 
 
 async def _unindexed_retries(leader: Partition, group: str, ids: Sequence[bytes]) -> list[int]:

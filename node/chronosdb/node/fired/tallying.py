@@ -1,10 +1,11 @@
-"""Counts a partition's latest fired events by the name of their job and by their outcome."""
+"""Counts a partition's latest fired events by the name of their job and by their status."""
 
 from collections.abc import Collection
 from functools import partial
 from typing import Final
 
 from chronosdb.node.fired.finished import Finished, read_finished
+from chronosdb.node.fired.level_9_words import outcome_of
 from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.reader import first_since
@@ -117,7 +118,8 @@ async def _names(
 
 
 def _count(leader: Partition, row: Tally, event: Finished, due_ms: int) -> None:
-    row.outcomes[event.outcome] = row.outcomes.get(event.outcome, 0) + 1
+    word = outcome_of(event.status)
+    row.outcomes[word] = row.outcomes.get(word, 0) + 1
     row.statuses[event.status] = row.statuses.get(event.status, 0) + 1
     if event.status in FAILURES and event.failure and (failed_ms := event.failure.noted[1]):
         row.failed_ms = max(row.failed_ms, leader.times.to_clock(failed_ms))

@@ -1,10 +1,11 @@
-"""Publishes the events of a quarantined log again, and repeats its cancels and reschedules.
+"""Publishes the events of a quarantined log again, and repeats its cancels, reschedules and reruns.
 
 Events keep their ids, so retrying after an interruption is safe: events already stored are
 deduplicated. Consumers' acks are not repeated, so an event that had been delivered is delivered
 again.
 """
 
+import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -14,13 +15,14 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.targeted import NOBODY, as_published
 from chronosdb.node.partition.views.outbox import EffectOutbox
 from chronosdb.node.partition.views.producers import Producers
-from chronosdb.wal import Gap, Log, MemoryKV, Record
+from chronosdb.wal import CorruptRecord, Gap, Log, MemoryKV, OutOfRange, Record
 from chronosdb.wire import Event, EventBatch
 from chronosdb.wire.batch import ERASED, TARGETED
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
-from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.letters import SUFFIX, FailureInfo, with_failure_info
 from chronosdb.wire.meta import decode_meta
 
 _BATCH_EVENTS: Final = 1000
@@ -63,6 +65,8 @@ class Republisher:
         self._newest: dict[bytes, int] = {}
         #: The ids of the restored dead letters, which must be retried again.
         self._letters: list[str] = []
+        #: By offset: the groups that ran an event again, each with its last attempt before that.
+        self._reruns: dict[int, dict[str, int]] = {}
         self._report = Report()
         #: The damaged ranges that `run` has skipped.
         self.gaps: set[Gap] = set()
@@ -78,7 +82,7 @@ class Republisher:
         times = LogTime.of_log(self._log)
         unmatched = set(self._changes)
         # A change names an offset; the id of an older event is further back in the log.
-        reaches_back = any(offset < self._start.offset for offset in unmatched)
+        reaches_back = any(offset < self._start.offset for offset in (*unmatched, *self._reruns))
         from_lsn = self._log.start_lsn if reaches_back else self._start.lsn
         advance(from_lsn - self._log.start_lsn)
         events: list[Event] = []
@@ -92,6 +96,7 @@ class Republisher:
                 if offset in unmatched:
                     unmatched.remove(offset)
                     await self._change(batch, index, due_ms)
+                await self._restore_reruns(offset, batch, index)
                 if offset >= self._first_lost and (event := _event(batch, index, due_ms)):
                     if batch.flags[index] & TARGETED:
                         await self._restore_letter(event)
@@ -146,6 +151,32 @@ class Republisher:
             elif record.kind == Kind.MOVE:
                 due = records.read_due(record)
                 self._changes.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
+            elif record.kind == Kind.RERUN:
+                self._read_reruns(records.read_retries(record))
+
+    def _read_reruns(self, reruns: records.Retries) -> None:
+        for row in reruns.rows:
+            try:
+                fire = self._log.at_position(row.position)
+            except (CorruptRecord, OutOfRange) as error:
+                self._report.reject(f"the rerun of position {row.position}", error)
+                continue
+            offset = records.read_due(fire).offsets.item(row.position - fire.position)
+            if offset < self._first_lost:  # Otherwise every group gets the event again.
+                self._reruns.setdefault(offset, {})[reruns.group] = row.attempt - 1
+
+    async def _restore_reruns(self, offset: int, batch: EventBatch, index: int) -> None:
+        """Publish a dead letter for each group that has run an event again."""
+        for group, attempts in self._reruns.pop(offset, {}).items():
+            target, row = as_published(batch, index)
+            place = self._topic, -1, -1, row.message_id.decode(), row.due_ms
+            failure = FailureInfo("its rerun was lost with a log", group, attempts, *place)
+            origin = repr((failure, offset, self._start.lsn)).encode()
+            name = "rerun-" + hashlib.blake2b(origin, digest_size=16).hexdigest()
+            meta = decode_meta(with_failure_info(row.meta, failure))
+            if target != NOBODY:
+                letter = Event(payload=row.payload, message_id=name, key=row.key or None, meta=meta)
+                await self._restore_letter(letter)
 
     async def _change(self, batch: EventBatch, index: int, due_ms: int | None) -> None:
         message_id = batch.message_id(index).decode()

@@ -37,6 +37,7 @@ from chronosdb.node.peers.task_messages import (
     NoteEnd,
     ReadResults,
     RescheduleByTask,
+    ResolveJobs,
     TallyTasks,
     WatchEnd,
 )
@@ -409,10 +410,12 @@ class CheckRuns(m.Call[RunsChecked], frozen=True, array_like=True, tag=290):
 
 
 class LetterFound(Message, frozen=True, array_like=True, tag=342):
-    """A dead letter's state, if it is stored, and the id of the event that a retry makes of it."""
+    """A dead letter's state, if it is stored, and the id of the copy that a retry may make of it."""
 
     state: str | None
     retry_id: bytes = b""
+    #: Its partition and position.
+    place: tuple[PartitionId, Count] | None = None
 
 
 class FindLetter(m.Call[LetterFound], frozen=True, array_like=True, tag=341):
@@ -568,6 +571,7 @@ _ROUTED: Final = (
     TallyTasks,
     WatchEnd,
     FindFailures,
+    ResolveJobs,
 )
 #: The other requests, which are sent to a node by name, and their responses.
 _NodeRequest: TypeAlias = (

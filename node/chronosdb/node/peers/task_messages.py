@@ -14,19 +14,6 @@ from chronosdb.wire.messages.tasks import TaskName
 MAX_RESULTS: Final = 2048
 MAX_TALLY_EVENTS: Final = 100_000
 
-#: The coarser form of a job's status; see `wire/statuses.py`.
-JobOutcome: TypeAlias = Literal[
-    "failed",
-    "retrying",
-    "retried",
-    "expired",
-    "unfinished",
-    "withdrawn",
-    "succeeded",
-    "finished",
-    "skipped",
-]
-
 
 class RescheduleByTask(RescheduleWhere, frozen=True, array_like=True, tag=874):
     """Do as `RescheduleWhere`, for the jobs of one name."""
@@ -35,9 +22,9 @@ class RescheduleByTask(RescheduleWhere, frozen=True, array_like=True, tag=874):
 
 
 class Results(Message, frozen=True, array_like=True, tag=876):
-    """For each position, its outcome and the start of the reason for its last failure."""
+    """For each position, a word that only nodes of level 9 read, and the start of the reason for its last failure."""
 
-    rows: list[tuple[JobOutcome, str]]
+    rows: list[tuple[str, str]]
     #: The status of each.
     statuses: list[JobStatus]
     #: The cause of each one's last failure, or "".
@@ -55,7 +42,7 @@ class ReadResults(m.Call[Results], frozen=True, array_like=True, tag=875):
 class Stretch(Message, frozen=True, array_like=True, tag=883):
     """Some positions that begin and end with a job that may have failed.
 
-    If the search has found none so far, they are empty, and lie where it has stopped.
+    If there is none, they are empty, and lie where the search has stopped.
     """
 
     start: Count
@@ -72,14 +59,58 @@ class FindFailures(m.Call[Stretch], frozen=True, array_like=True, tag=882):
     newest_first: bool
 
 
-class Tally(Struct, array_like=True):
-    """The fired events of one name by their outcome, and the attempts whose duration is known."""
+class FailedJob(Struct, frozen=True, array_like=True):
+    """A job in one group, with the id and the attempts of its dead letter if that names it."""
 
-    outcomes: dict[JobOutcome, Count] = field(default_factory=dict)
+    offset: Count
+    message_id: bytes
+    group: str
+    letter_id: bytes = b""
+    attempts: Count = 0
+
+
+#: "passed" if a job has had such a change already, or has not failed after all. "unfit" if it is
+#: gone, or cannot be changed in its place.
+Resolution: TypeAlias = Literal["done", "passed", "unfit"]
+
+
+class JobsResolved(Message, frozen=True, array_like=True, tag=931):
+    """What a `ResolveJobs` has done with each job."""
+
+    resolutions: list[Resolution]
+
+
+class ResolveJobs(m.Call[JobsResolved], frozen=True, array_like=True, tag=930):
+    """Run failed jobs again, or note that their dead letters were purged or redriven."""
+
+    large = True
+    level = 10
+    feature = "running a job again in its place"
+
+    topic: Name
+    partition: PartitionId
+    action: Literal["rerun", "purged", "redriven"]
+    jobs: Annotated[list[FailedJob], Meta(max_length=MAX_RESULTS)]
+
+
+class RerunJob(m.Call[m.Done], frozen=True, array_like=True, tag=932):
+    """Run an event again where it has failed. The node that is asked does that, and never sends this."""
+
+    topic: Name
+    partition: PartitionId
+    offset: Count
+    message_id: RawId
+    group: Name | None
+
+
+class Tally(Struct, array_like=True):
+    """The fired events of one name by their status, and the attempts whose duration is known."""
+
+    #: Only nodes of feature level 9 read this coarser form of `statuses`.
+    outcomes: dict[str, Count] = field(default_factory=dict)
     timed: Count = 0
     total_ms: Count = 0
     max_ms: Count = 0
-    #: The same events by their status.
     statuses: dict[JobStatus, Count] = field(default_factory=dict)
     #: When the last of them has failed or was lost, or 0.
     failed_ms: Millis = 0
@@ -108,8 +139,6 @@ class Tally(Struct, array_like=True):
 
     def add(self, other: Tally) -> None:
         """Include another tally in this one."""
-        for outcome, count in other.outcomes.items():
-            self.outcomes[outcome] = self.outcomes.get(outcome, 0) + count
         for status, count in other.statuses.items():
             self.statuses[status] = self.statuses.get(status, 0) + count
         for duration_ms, count in other.durations.items():

@@ -10,6 +10,7 @@ from chronosdb.node.api.access import ANONYMOUS, Credentials, Policy
 from chronosdb.node.api.kafka.producing import Sequenced
 from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
+from chronosdb.node.api.operations.groups import RerunJob
 from chronosdb.node.api.operations.leaders import (
     ChangeAt,
     FindFailures,
@@ -48,6 +49,7 @@ CALLS = {
     ),
     "read_results": ("read topic", (ReadResults("t", 0, []),)),
     "find_failures": ("read topic", (FindFailures("t", 0, 0, 1, False),)),
+    "rerun": ("publish topic", (RerunJob("t", 0, 0, b"a", None),)),
     "tally_tasks": ("read topic", (TallyTasks("t", 0, 0, 1, False),)),
     "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
     "count_partitions": ("describe topic", ("t",)),

@@ -106,10 +106,7 @@ async def test_a_group_lists_its_jobs_by_status(mixed):
 
 async def test_a_replay_selects_by_status(mixed):
     rows = await mixed.pages("/topics/t/replay", by="fired", status="ignored,running")
-    assert [(row["status"], row["outcome"]) for row in rows] == [
-        ("ignored", "finished"),
-        ("running", "unfinished"),
-    ]
+    assert [row["status"] for row in rows] == ["ignored", "running"]
 
 
 async def test_the_table_of_jobs_counts_statuses(mixed):
@@ -137,13 +134,14 @@ async def rerun(api, event, status=200):
     return await api.post("/topics/t/rerun", status, **place)
 
 
-async def test_a_rerun_has_the_content_of_its_event_and_happens_once(api):
+async def test_a_rerun_is_the_next_attempt_of_its_job_and_happens_once(api):
     await publish(api, 1, key="k", meta={"n": 2**60, "b": {"base64": "/w=="}}, expires_after=60)
     [event] = await pull(api, wait=5)
     await report(api, [event], "failed")
     assert [(await rerun(api, event))["duplicate"] for _ in range(2)] == [False, True]
     [copy] = await pull(api, limit=2, wait=5)
     assert [copy[name] for name in ("key", "meta", "payload")] == ["k", event["meta"], "x"]
+    assert [copy[name] for name in ("message_id", "offset", "attempt")] == ["e0", 0, 2]
     assert copy["expires_ts"] is None
 
 
@@ -154,6 +152,20 @@ async def test_a_rerun_of_a_retried_letter_has_its_own_headers(api):
     await report(api, await pull(api, wait=5), "failed")
     await rerun(api, (await api.pages("/topics/t/replay", by="fired"))[-1])
     assert (await pull(api, wait=5))[0]["meta"] == {"task": "mail"}
+
+
+async def test_a_job_that_has_never_failed_is_not_run_again(api):
+    events = await pulled(api)
+    await report(api, events, "succeeded")
+    await rerun(api, events[0], 409)
+
+
+async def test_a_rerun_takes_a_dead_letter_off_the_list(api):
+    events = await pulled(api)
+    await settle(api, "nack", events, dead_letter=True)
+    assert (await rerun(api, events[0]))["groups"] == ["g"]
+    assert [one["attempt"] for one in await pull(api, limit=2, wait=5)] == [2]
+    assert (await api.get(LETTERS))["dead_letters"] == []
 
 
 async def test_a_pending_event_is_not_run_again(api):

@@ -5,13 +5,18 @@ from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.leader_requests import on_leader
 from chronosdb.node.api.operation import operation
-from chronosdb.node.api.resources import on_group, on_topic
+from chronosdb.node.api.resources import on_group, on_its_topic, on_topic
 from chronosdb.node.fired import dead_letters
+from chronosdb.node.fired.rerunning import Rerunner
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import ListLastLetters
+from chronosdb.node.peers.task_messages import RerunJob
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.dead_letters import LetterRange
+
+# Front ends may not import `peers`.
+__all__ = ["GroupOperations", "RerunJob"]
 
 
 def _on_dead_letters(_: object, topic: str, **_kwargs: object) -> Resource:
@@ -20,6 +25,10 @@ def _on_dead_letters(_: object, topic: str, **_kwargs: object) -> Resource:
 
 def _publishing_to_source(_: object, topic: str, **_kwargs: object) -> tuple[Permission, ...]:
     return (Permission(Action.PUBLISH, Resource(Kind.TOPIC, topic.removesuffix(SUFFIX))),)
+
+
+def _reading_it(_: object, request: RerunJob) -> tuple[Permission]:
+    return (Permission(Action.READ, Resource(Kind.TOPIC, request.topic)),)
 
 
 def _consume_or_administer(
@@ -116,6 +125,12 @@ class GroupOperations(BaseSession):
         retried. With one, call again with the result's `remaining` until that is empty.
         """
         return await self._backend.letters.retry(topic, ids, group, limit, remaining)
+
+    @operation(Action.PUBLISH, on_its_topic, RerunJob, _reading_it, audited=True)
+    async def rerun(self, request: RerunJob) -> list[str]:
+        """Run an event again in the groups in which it has failed, and return those. Works on any node."""
+        backend = self._backend
+        return await Rerunner(backend.broker, backend.stories, backend.letters).rerun(request)
 
 
 @on_leader("list_dead_letters", m.ListDeadLetters, Action.READ)

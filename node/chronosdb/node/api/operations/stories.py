@@ -137,7 +137,7 @@ async def _results(backend: Backend, leader: Partition, request: ReadResults) ->
 
 @on_leader("find_failures", FindFailures, Action.READ)
 async def _find_failures(_: Backend, leader: Partition, request: FindFailures) -> Stretch:
-    return await find_failures(leader, request)
+    return find_failures(leader, request)
 
 
 @on_leader("tally_tasks", TallyTasks, Action.READ)

@@ -2,6 +2,7 @@
 
 from codecs import getincrementaldecoder
 from collections.abc import Collection
+from functools import cache
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
@@ -276,9 +277,11 @@ def column_fields(page: m.PendingPage | m.GroupEventsPage | m.Deliver, i: int) -
     return {"offset": page.offsets.cast("q")[i], "published_ts": page.published.cast("q")[i]}
 
 
+@cache
 def public_fields(kind: type[Struct]) -> tuple[str, ...]:
-    """Return a struct's field names, without the request number of a wire response."""
-    return kind.__struct_fields__[issubclass(kind, m.Answer) :]
+    """Return a struct's field names, without private ones and a wire response's request number."""
+    names = kind.__struct_fields__[issubclass(kind, m.Answer) :]
+    return tuple(name for name in names if not name.startswith("_"))
 
 
 def with_objects(value: Any) -> Any:

@@ -6,7 +6,7 @@ it waits for can accept more, or an ack deadline passes.
 """
 
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from types import MethodType
@@ -55,6 +55,8 @@ from chronosdb.sched import (
 )
 from chronosdb.wal import CorruptRecord
 from chronosdb.wire.errors import ChronosError, Overloaded
+from chronosdb.wire.messages import REDRIVE_GROUP
+from chronosdb.wire.tasks import JOB_GROUP
 
 #: How long prefetching goes on for a reader outside any group. This is at least its longest poll.
 _READER_S: Final = 60.0
@@ -264,6 +266,8 @@ class Dispatcher:
         if saved.cursor.low < (first := self._state.first_position):
             group.skip([(0, first)], SettleReason.PURGED)
         group.pass_hidden()
+        if name == JOB_GROUP and (redrive := self._state.groups.get(REDRIVE_GROUP)):
+            self.spare_hook([(0, redrive.cursor.low), *redrive.cursor.above()])
         if saved.stopping:
             group.stop_jobs(saved.stopping)
             group.settle_stopped()
@@ -271,10 +275,17 @@ class Dispatcher:
             post_given_up(group.host, name, saved.since_ms, saved.retries.rows())
         self.on_open(group)
 
+    def spare_hook(self, letters: Iterable[Run]) -> None:
+        """Keep dead letters that were retried, redriven or purged from a typed task's hook."""
+        if (hook := self._groups.get(JOB_GROUP)) is not None:
+            hook.skip([run for run in letters if run[0] < run[1]], SettleReason.PURGED)
+
     def _build_group(self, name: str, policy: RetryPolicy, mode: str) -> Group:
         """Return a group with the queue that its saved cursor and retries describe."""
         saved = self._state.groups[name]
         queue = RULES[mode].queue(policy, saved.cursor, saved.retries)
+        if saved.reruns:
+            queue.restore_reruns(saved.reruns)
         now_ms = self._env.clock.now_ms()
         # The retries may have been saved while a clock was ahead.
         if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
@@ -504,6 +515,7 @@ class Dispatcher:
         return (
             group is not None
             and group.saved.since_ms == letter.since_ms
+            and not self.is_stale(letter.group)
             and group.queue.is_parked(letter.position)
         )
 

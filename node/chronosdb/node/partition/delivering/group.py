@@ -34,7 +34,6 @@ from chronosdb.node.partition.stored.records import (
     RetryRow,
     Run,
     SettleReason,
-    pack_runs,
     unpack_runs,
 )
 from chronosdb.node.partition.views.groups import GroupState
@@ -46,7 +45,6 @@ from chronosdb.sched import (
     GroupQueue,
     KeyLimiter,
     KeyLimits,
-    Lease,
     RetryPolicy,
     RetryRows,
     RunSet,
@@ -65,7 +63,6 @@ _RETRY_ROWS: Final = 4096
 _COMMIT_MS: Final = 5000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
-_LATER_MAX: Final = 1024
 #: An id that no member has.
 FORMER_HOLDER: Final = 0
 
@@ -137,8 +134,8 @@ class Group:
     _grace: Grace | None = None
     _endings: Endings | None = None
     _attempts: AttemptLog | None = None
-    #: By position: the member and the number of an attempt that an earlier one's report has overtaken.
-    _later: dict[int, tuple[int, int]] | None = None
+    #: The acked jobs that have a note on its way to the log.
+    noting: RunSet = NO_RUNS
     #: Its place among the pool's partitions, and the place that it had before its last delivery.
     _turn: int = 0
     _former_turn: int = 0
@@ -474,8 +471,6 @@ class Group:
         runs = runs if self.is_current(generation) else ()
         if self.keeps_history and runs and timings is not None and member is not None:
             self._add_acked(runs, member, timings)
-        if self._later and timings is not None:
-            self._note_later_acks(runs, member)
         if self.pass_on is None:
             acked = self._acked(runs, end, member)
         else:
@@ -496,27 +491,20 @@ class Group:
         """Log what has become of acked jobs, and call `outcome` when that is committed."""
         self._settle((), SettleReason.ACKED, outcome, awaited=awaited, note=note)
 
-    def await_later_attempt(self, position: int, lease: Lease) -> None:
-        """Note that an earlier attempt ends a job, so that the ack of `lease` is to outrank that."""
-        member = self.grace.member(lease.member)
-        self._later = self._later or {}
-        self._later[position] = (
-            FORMER_HOLDER if member and member.is_polled else lease.member,
-            lease.attempt,
-        )
-        if len(self._later) > _LATER_MAX:
-            del self._later[next(iter(self._later))]
+    def _noted(self, runs: Sequence[Run], outcome: Outcome, error: ChronosError | None) -> None:
+        for run in runs:
+            self.noting.remove(*run)
+        outcome(error)
 
-    def _note_later_acks(self, runs: Sequence[Run], member_id: int | None) -> None:
-        assert self._later is not None
-        acked = RunSet(runs)
-        for position, (holder, attempt) in list(self._later.items()):
-            if holder == member_id and position in acked:
-                del self._later[position]
-                details = attempt, "", False, None, None, "succeeded"
-                self.add_note(
-                    FailureNote(self.name, pack_runs([(position, position + 1)]), *details), ignore
-                )
+    def is_ending(self, position: int) -> bool:
+        """Tell whether a job's ack, or a note that follows it, is not committed yet."""
+        if self.queue.cursor.is_settled(position):
+            return position in self.noting
+        return not self.queue.is_open(position, position + 1)
+
+    def flush(self, outcome: Outcome) -> None:
+        """Call `outcome` once the acks and notes so far are committed."""
+        self.host.committer.submit(proposals.WriteProposal(lambda _: None, outcome, 0))
 
     def _acked_in_parent(
         self, runs: Sequence[Run], end: int, member: int | None, outcome: Outcome
@@ -747,14 +735,20 @@ class Group:
         if proposal is None or not proposal.open or (note and not proposal.has_room_for(note)):
             proposal = SettleProposal(self.name, self.saved, reason, self._commit)
             if note is not None:  # Before `submit`, which counts the proposal's size.
-                proposal.add_note(note)
+                proposal.add_note(note, with_ack=bool(runs))
             committer.submit(proposal, awaited=awaited)
             self.settling[reason] = proposal
         else:
             if note is not None:
-                proposal.add_note(note)
+                proposal.add_note(note, with_ack=bool(runs))
             if awaited:
                 committer.hurry()
+        if note is not None and note.outcome and not runs:
+            noted = unpack_runs(note.runs)
+            self.noting = self.noting or RunSet()
+            for run in noted:
+                self.noting.add(*run)
+            outcome = partial(self._noted, noted, outcome)
         proposal.add(runs, outcome)
 
     def _commit(self, runs: Iterable[Run]) -> None:

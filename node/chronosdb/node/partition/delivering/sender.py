@@ -18,6 +18,7 @@ from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.holds import Hold, Holds
 from chronosdb.node.partition.delivering.members import Member, Need
+from chronosdb.node.partition.delivering.reruns import renewed
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.reading.group_reader import Spawn
 from chronosdb.node.partition.reading.keyed_reader import KeyedReader
@@ -95,6 +96,7 @@ class Sender:
         """
         end = self._ready_end(group)
         visible = group.queue.visible
+        reruns = group.saved.reruns
         taken = 0
         step = _STEP if group.pool.sole is None else _SOLE_STEP
         turn = _FAIR_TURN if type(group.queue) is FairQueue else _TURN
@@ -121,7 +123,7 @@ class Sender:
                 group.queue.undo_take(grants, 0, now.wall_ms)
                 return False
             frames = deliveries(
-                loaded,
+                renewed(loaded, grants, group.saved, self._state.times) if reruns else loaded,
                 grants,
                 visible,
                 subscription=member.subscription,
@@ -233,6 +235,9 @@ class Sender:
         The group gets no deliveries meanwhile.
         """
         waiting = group.queue.waiting(start, stop)
+        reruns = group.saved.reruns.following(start, stop - start) if group.saved.reruns else ()
+        for position, *_ in reruns:  # They do not expire.
+            waiting.remove(int(position), int(position) + 1)
         with suppress(WalError):  # The read for the delivery will report the error.
             if waiting:
                 _, pages = await self._events.at_positions(

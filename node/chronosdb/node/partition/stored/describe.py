@@ -81,10 +81,10 @@ def _describe_control(record: Record) -> dict[str, Any] | None:
     match record.kind:
         case Kind.SETTLE:
             return _describe_settle(records.read_settle(record))
-        case Kind.RETRY:
+        case Kind.RETRY | Kind.RERUN:
             retries = records.read_retries(record)
             rows = [row._asdict() for row in retries.rows]
-            return {"kind": "retry", "group": retries.group, "retries": rows}
+            return {"kind": Kind(record.kind).name.lower(), "group": retries.group, "retries": rows}
         case Kind.GROUP:
             created = records.read_group(record)
             return {"kind": "group", "group": created.group, "start": created.start}

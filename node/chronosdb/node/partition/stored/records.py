@@ -32,6 +32,7 @@ ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, 
 HIDE     32   msgpack [partitions, offsets, positions] of events that a split has moved away
 LOANS    40   msgpack [group, ends, parent, i64 lent runs, i64 borrowed runs]
 ATTEMPTS 41   the attempts of a group that keeps a history, see attempts.py
+RERUN    45   as RETRY: the group's failed jobs that are unsettled again
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -93,6 +94,7 @@ class Kind(IntEnum):
     HIDE = 32
     LOANS = 40
     ATTEMPTS = 41
+    RERUN = 45
     SEAL = SEAL_KIND
 
 
@@ -190,7 +192,7 @@ class Erasure(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Retries(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a RETRY record: a group's failed deliveries and next attempts, by column."""
+    """The body of a RETRY or RERUN record: a group's failed jobs and next attempts, by column."""
 
     group: str
     positions: bytes
@@ -305,6 +307,8 @@ class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     loans: LoanChange | None = None
     #: The events whose stop was requested, as i64 pairs.
     stopping: bytes | None = None
+    #: The rows of RERUN records whose jobs have not ended again.
+    reruns: Retries | None = None
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
@@ -379,6 +383,11 @@ def failure(note: FailureNote, ts_ms: int, epoch: int) -> Draft:
 def retry(group: str, rows: Sequence[RetryRow] | RetryRows, ts_ms: int, epoch: int) -> Draft:
     """Build a RETRY record."""
     return _draft(Kind.RETRY, retries(group, rows), ts_ms, epoch)
+
+
+def rerun(group: str, rows: Sequence[RetryRow], ts_ms: int, epoch: int) -> Draft:
+    """Build a RERUN record."""
+    return _draft(Kind.RERUN, retries(group, rows), ts_ms, epoch)
 
 
 def retries(group: str, rows: Sequence[RetryRow] | RetryRows) -> Retries:
@@ -537,7 +546,7 @@ def read_failure(record: Record) -> FailureNote:
 
 
 def read_retries(record: Record) -> Retries:
-    """Decode a RETRY record."""
+    """Decode a RETRY or RERUN record."""
     return _decode_retries(record.body)
 
 

@@ -1,4 +1,4 @@
-"""Targeted events: dead letters that were copied back to their topic for one consumer group.
+"""Targeted events: copies of failed jobs that could not be run again in their places, each for one group.
 
 A targeted event has the TARGETED flag, an id of its own, and the dead letter's headers, which name
 the group and the original id. It is stored, deduplicated and retained like any other event. Only

@@ -26,7 +26,7 @@ class GroupState:
     Resetting the group creates a new instance instead of changing this one.
     """
 
-    #: Settled positions. Invariant (I7): never goes back, except by a GROUP record (reset).
+    #: Settled positions. Invariant (I7): goes back only by a GROUP or a RERUN record.
     cursor: Cursor
     #: Failed deliveries to try again. Invariant: none of them is settled.
     retries: RetryTable = field(default_factory=RetryTable)
@@ -40,6 +40,8 @@ class GroupState:
     loans: Loans | None = None
     #: The unsettled and borrowed events that must not start again; see `delivering/stops.py`.
     stopping: RunSet = NO_RUNS
+    #: The unsettled jobs that somebody has run again, each with the first retry that it got then.
+    reruns: RetryTable | None = None
 
     @property
     def lent(self) -> RunSet:
@@ -80,6 +82,9 @@ class GroupState:
         self.cursor.settle(start, stop)
         if self.retries.nbytes:
             self.retries.drop(start, stop)
+        if self.reruns is not None:
+            self.reruns.drop(start, stop)
+            self.reruns = self.reruns or None
         if self.loans is not None:
             self.loans.lent.remove(start, stop)
         if self.stopping.count:
@@ -94,14 +99,27 @@ class GroupState:
         for position in rows["position"].tolist() if self.lent else ():
             self.lent.remove(position, position + 1)
 
+    def rerun(self, rows: RetryRows) -> None:
+        """Make settled jobs unsettled again, each with a retry."""
+        for position in rows["position"].tolist():
+            self.cursor.reopen(position)
+        self.retries.update(rows)
+        self.reruns = self.reruns or RetryTable()
+        self.reruns.update(rows)
+
+    def is_rerun(self, position: int) -> bool:
+        """Tell whether somebody has run a job again, and it has not ended since."""
+        return self.reruns is not None and position in self.reruns
+
     def step_over(self, visible: Visible) -> None:
         """Give up the positions that are not `visible`, and their retries."""
         self.cursor.step_over(visible)
         self._keep_stopping(self.stopping)
-        rows = self.retries.rows()
-        if len(rows) and not (is_visible := visible.mask(rows["position"].copy())).all():
-            self.retries.drop(0, int(rows["position"][-1]) + 1)
-            self.retries.update(rows.compress(is_visible))
+        for table in filter(None, (self.retries, self.reruns)):
+            rows = table.rows()
+            if not (is_visible := visible.mask(rows["position"].copy())).all():
+                table.drop(0, int(rows["position"][-1]) + 1)
+                table.update(rows.compress(is_visible))
 
     def copy(self) -> GroupState:
         return replace(
@@ -111,6 +129,7 @@ class GroupState:
             roster=self.roster and self.roster.copy(),
             loans=self.loans and self.loans.copy(),
             stopping=self.stopping.copy() if self.stopping else NO_RUNS,
+            reruns=RetryTable(self.reruns) if self.reruns else None,
         )
 
     def snapshot(self, name: str) -> GroupSnapshot:
@@ -124,6 +143,7 @@ class GroupState:
             roster=self.roster.snapshot(name) if self.roster else None,
             loans=self.loans.snapshot(name) if self.loans else None,
             stopping=records.pack_runs(self.stopping) or None,
+            reruns=records.retries(name, self.reruns.rows()) if self.reruns else None,
         )
 
     @classmethod
@@ -134,6 +154,9 @@ class GroupState:
         state = cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
         if written.roster is not None:
             state.change_roster(written.roster)
+        if written.reruns is not None:
+            state.reruns = RetryTable()
+            state.reruns.update(written.reruns.packed)
         if visible.end:
             state.step_over(visible)
         if written.loans is not None:
@@ -188,6 +211,11 @@ class Groups(dict[str, GroupState], View):
         """Apply a RETRY record, unless its group is unknown."""
         if (group := self.get(retries.group)) is not None:
             group.retry(retries.packed)
+
+    def rerun(self, reruns: records.Retries) -> None:
+        """Apply a RERUN record, unless its group is unknown."""
+        if (group := self.get(reruns.group)) is not None:
+            group.rerun(reruns.packed)
 
     def change_roster(self, change: records.RosterChange) -> None:
         """Apply a ROSTER record, unless its group is unknown."""

@@ -89,6 +89,10 @@ class OldEvents(View):
             saved, self._sweep_from = _decode_state(raw)
             self._saved = PendingSet.from_bytes(saved)
 
+    def forget_progress(self) -> None:
+        """Look at all unfinished events again, because a finished one has joined them."""
+        self._complete = {}
+
     @property
     def has_work(self) -> bool:
         """Whether another checkpoint is needed even if nothing is written."""

@@ -7,12 +7,13 @@ One short scan therefore finds all rows of a position, however long the log is. 
 its group has not been reset to that position, or to an earlier one, since the row was written.
 
 The attempts of a group that keeps a history have rows of the same kind, under a prefix of their own.
-So do the notes on acked jobs that have not failed, so that a search for failures need not read them.
+So do the notes on acked jobs that have not failed, which withdrawals and dead letters need not read.
+
+A job that is run again keeps its marks. Only those after its last rerun decide its status.
 """
 
 import struct
-from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,6 +22,7 @@ from chronosdb.node.partition.stored import attempts, records
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.early_acks import EarlyAcks, Runner
+from chronosdb.node.partition.views.failed_jobs import STATUSES, FailedJobs
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.resets import Resets
 from chronosdb.sched import RunSet, Visible
@@ -32,6 +34,9 @@ FAILURES_KEPT: Final = 10
 BLOCK: Final = 64
 
 _HEAD: Final = b"head"
+#: The `FailedJobs`, and the checkpoint that they belong to. Versions before 0.13.0 update neither.
+_FAILED: Final = b"failed"
+_FAILED_LSN: Final = b"failed:lsn"
 _ROWS: Final = b"row:"
 #: As long as `_ROWS`. The key has one more byte before the name: where the run begins in its block.
 _ATTEMPT_ROWS: Final = b"try:"
@@ -43,13 +48,20 @@ _TAG_AT: Final = len(_ROWS) + _KEY.size - 1
 _VALUE: Final = struct.Struct("<qq")
 #: A stop's row goes on with the log time of its request, and then the name of its user.
 _STOP: Final = struct.Struct("<q")
+_LSN: Final = struct.Struct("<q")
 #: The row of a note goes on with its attempt and its log time, except in old checkpoints.
 _NOTE: Final = struct.Struct("<Hq")
+#: A rerun, whose row goes on as a note's does, with the attempt and the due time of its first retry.
+_RERUN_TAG: Final = 8
+#: Stands for DEAD_LETTERED after a rerun. With that tag, the row could replace one of other jobs too.
+_DEAD_AGAIN_TAG: Final = 9
 #: Tags from this on are failures, and lower ones the reason of a SETTLE record. The first `FAILURES_KEPT`
 #: attempts have a tag each. Later attempts reuse another `FAILURES_KEPT` tags in rotation.
 _FAILURE_TAG: Final = 16
 #: The status that a note gives an acked job. The tags from `_JOB_TAG` on are no failures.
 _JOB_TAG: Final = 160
+_PURGED_TAG: Final = 166
+_REDRIVEN_TAG: Final = 167
 _RESULT_TAG: Final = 176
 _OUTCOMES: Final[dict[int, JobStatus]] = {
     48: "failed",
@@ -62,11 +74,12 @@ _OUTCOMES: Final[dict[int, JobStatus]] = {
     163: "ignored",
     164: "cancelled",
     165: "expired",
+    _PURGED_TAG: "purged",
+    _REDRIVEN_TAG: "retried",
     _RESULT_TAG: "succeeded",
 }
 _OUTCOME_TAGS: Final[dict[str, int]] = {one: tag for tag, one in reversed(_OUTCOMES.items())}
-#: A job without a row of one of these tags has neither failed nor been lost.
-_FAILED_TAGS: Final = frozenset({SettleReason.DEAD_LETTERED, 48, 50, 51})
+_OUTCOME_TAGS["redriven"] = _REDRIVEN_TAG
 #: Tags from this on are attempts, numbered as failures are: with the times of their leases, and with
 #: exact times. The last tag is an ack that has come before its job.
 _ATTEMPT_TAG: Final = 64
@@ -108,8 +121,17 @@ class Mark(NamedTuple):
     @property
     def noted(self) -> tuple[int, int]:
         """The attempt and the log time of a note, or zeros if they are not known."""
-        is_known = self.tag >= _FAILURE_TAG and self.detail
+        is_known = self.tag >= _RERUN_TAG and self.detail
         return _NOTE.unpack(self.detail) if is_known else (0, 0)
+
+    @property
+    def is_rerun(self) -> bool:
+        return self.tag == _RERUN_TAG
+
+    @property
+    def is_resolution(self) -> bool:
+        """Whether this says that the job's dead letter was purged or redriven."""
+        return self.tag in {_PURGED_TAG, _REDRIVEN_TAG}
 
     @property
     def is_attempt(self) -> bool:
@@ -124,6 +146,11 @@ class Mark(NamedTuple):
     @property
     def is_early_ack(self) -> bool:
         return self.tag == _STARTED_TAG
+
+
+def since_rerun(marks: Sequence[Mark]) -> Sequence[Mark]:
+    """Return a job's marks from its last rerun on, or all of them."""
+    return next((marks[at:] for at, mark in enumerate(marks) if mark.is_rerun), marks)
 
 
 def by_group(marks: Iterable[Mark]) -> dict[str, list[Mark]]:
@@ -161,15 +188,14 @@ class Outcomes(View):
         #: Only for the groups that have been reset.
         self._resets: dict[str, Resets] = {}
         self.early = EarlyAcks()
+        self.failed = FailedJobs()
         self._is_head_changed = False
         #: Rows by block: applied since the last checkpoint began, and being written by that one.
         self._fresh: dict[int, dict[bytes, bytes]] = {}
         self._writing: dict[int, dict[bytes, bytes]] = {}
-        #: Those of these blocks that have a row of the `_FAILED_TAGS`.
-        self._failed_blocks: set[int] = set()
         self._trimmed = 0
 
-    def load(self, _lsn: int, /) -> None:
+    def load(self, lsn: int, /) -> None:
         if (raw := self._store.get(_HEAD)) is not None:
             head = _decode_head(raw)
             self._created_at = head.created_at
@@ -178,12 +204,26 @@ class Outcomes(View):
                 self._resets[name] = Resets(starts, RunSet(records.unpack_runs(skipped)))
             for name, runner, runs in head.early:
                 self.early.add(name, runner, records.unpack_runs(runs))
+        if self._store.get(_FAILED_LSN) == _LSN.pack(lsn):
+            self.failed = FailedJobs(self._store.get(_FAILED))
+        else:
+            self._find_failed()
+
+    def _find_failed(self) -> None:
+        self.failed.is_changed = True
+        for row in self._store.scan(_row_key(0), _row_key(2**63)):
+            mark = _decode_mark(*row)
+            status = "failed" if mark.tag == SettleReason.DEAD_LETTERED else mark.outcome
+            if status in STATUSES:
+                self.failed.add(mark.group, status, [(mark.start, mark.stop)])
 
     def begin_group(self, body: records.Group, lsn: int, former: GroupState | None) -> None:
         """Apply a GROUP record. `former` is the group that it resets or deletes."""
         name = body.group
         self._is_head_changed = True
         self.early.drop_from(name, body.start)
+        if self.failed:
+            self.failed.drop_from(name, body.start)
         resets = self._resets.pop(name, None)
         created_at = self._created_at.pop(name, (0, 0))
         if body.start == records.ENDED:
@@ -223,6 +263,10 @@ class Outcomes(View):
             self._is_head_changed = True
         elif note.outcome and self.early.end(note.group, note.worker, note.attempt, runs):
             self._is_head_changed = True
+        if note.outcome and self.failed:
+            self.failed.remove(note.group, runs)
+        if note.outcome in STATUSES:
+            self.failed.add(note.group, note.outcome, runs)
         if note.outcome or note.attempt > FAILURES_KEPT:
             # These rows replace each other, so none may also hold another event's note.
             runs = [(at, at + 1) for run in runs for at in range(*run)]
@@ -252,11 +296,27 @@ class Outcomes(View):
             key = _ATTEMPT_ROWS + _KEY.pack(stop - 1, tag) + bytes([start % BLOCK]) + name
             self._fresh.setdefault(start // BLOCK, {})[key] = _VALUE.pack(start, record.lsn)
 
-    def settle(self, body: records.Settle, record: Record, first: int) -> None:
-        """Apply a SETTLE record that is not an ack; see `mark` for `first`."""
+    def rerun(self, body: records.Retries, lsn: int, first: int) -> None:
+        """Apply a RERUN record; see `mark` for `first`."""
+        for position, attempt, due_ms, _ in body.rows:
+            runs = [(position, position + 1)]
+            self.mark(body.group, runs, _RERUN_TAG, lsn, first, detail=_NOTE.pack(attempt, due_ms))
+            self.failed.remove(body.group, runs)
+
+    def settle(
+        self, body: records.Settle, record: Record, first: int, group: GroupState | None
+    ) -> None:
+        """Apply a SETTLE record that is not an ack, before `group` does; see `mark` for `first`."""
+        runs = body.pairs
+        tag = body.reason
+        if tag == SettleReason.DEAD_LETTERED:
+            self.failed.add(body.group, "failed", runs)
+            if group is None or group.reruns:  # It is unknown while a trimmed log is applied.
+                runs = [(at, at + 1) for run in runs for at in range(*run)]
+                tag = tag if group is None else _DEAD_AGAIN_TAG
         is_stop = body.reason == records.STOP_REQUEST
         detail = _STOP.pack(record.ts_ms) + body.user.encode() if is_stop else b""
-        self.mark(body.group, body.pairs, body.reason, record.lsn, first, detail=detail)
+        self.mark(body.group, runs, tag, record.lsn, first, detail=detail)
 
     def mark(
         self,
@@ -278,8 +338,6 @@ class Outcomes(View):
                 end = min(stop, (block + 1) * BLOCK)
                 key = prefix + _KEY.pack(end - 1, tag) + name
                 self._fresh.setdefault(block, {})[key] = _VALUE.pack(at, lsn) + detail
-                if tag in _FAILED_TAGS:
-                    self._failed_blocks.add(block)
                 at = end
 
     def start_of(self, group: str) -> int:
@@ -323,35 +381,6 @@ class Outcomes(View):
                 found += [mark._replace(stop=end)] if max(start, mark.start) < end else []
         return sorted(found, key=lambda mark: mark.lsn)
 
-    def maybe_failed(
-        self, group: str | None, start: int, stop: int, limit: int
-    ) -> tuple[RunSet, int]:
-        """Return the positions from `start` on whose jobs may have failed, in a group or in any.
-
-        The search reads about `limit` rows, so the position at which it has stopped follows them.
-        """
-        saved = list(islice(self._store.scan(_row_key(start), _row_key(stop + BLOCK)), limit))
-        if len(saved) == limit:
-            # Further rows may begin anywhere in this row's block.
-            reached = _decode_mark(*saved[-1]).start // BLOCK * BLOCK
-            stop = min(stop, max(reached, (start // BLOCK + 1) * BLOCK))
-            if reached <= start:
-                saved = list(self._store.scan(_row_key(start), _row_key(stop + -stop % BLOCK)))
-        found = RunSet()
-        for key, value in chain(saved, self._unsaved_rows(start, stop)):
-            if key[_TAG_AT] in _FAILED_TAGS:
-                mark = _decode_mark(key, value)
-                if group in {None, mark.group} and mark.start < stop and start < mark.stop:
-                    found.add(max(start, mark.start), min(stop, mark.stop))
-        return found, stop
-
-    def _unsaved_rows(self, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows in memory of those blocks in a range that have failed or lost jobs."""
-        for block in sorted(self._failed_blocks):
-            if start // BLOCK <= block <= stop // BLOCK:
-                yield from self._writing.get(block, {}).items()
-                yield from self._fresh.get(block, {}).items()
-
     @property
     def unsaved(self) -> int:
         """The number of rows that the next checkpoint will write."""
@@ -370,6 +399,10 @@ class Outcomes(View):
             head = _Head(self._created_at, withdrawn, resets, self.early.saved())
             parts.append({_HEAD: msgspec.msgpack.encode(head)})
         self._is_head_changed = False
+        self.failed.drop_before(first)
+        if self.failed.is_changed:
+            parts.append({_FAILED: self.failed.to_bytes()})
+        parts.append({_FAILED_LSN: _LSN.pack(cut.lsn)})
         trimmed, self._trimmed = self._trimmed, first
         prefixes = (_ROWS, _ATTEMPT_ROWS, _JOB_ROWS) if first > trimmed else ()
         stale = [(prefix, _row_key(first, prefix)) for prefix in prefixes]
@@ -378,7 +411,6 @@ class Outcomes(View):
     def end_checkpoint(self) -> None:
         """Free the rows that the checkpoint has saved."""
         self._writing = {}
-        self._failed_blocks &= self._fresh.keys()
 
 
 def _tag_of(note: records.FailureNote) -> int:
@@ -392,6 +424,7 @@ def _decode_mark(key: bytes, value: bytes) -> Mark:
     last, tag = _KEY.unpack_from(key, len(_ROWS))
     first, lsn = _VALUE.unpack_from(value)
     group = key[_TAG_AT + 1 + key.startswith(_ATTEMPT_ROWS) :].decode()
+    tag = SettleReason.DEAD_LETTERED if tag == _DEAD_AGAIN_TAG else tag
     return Mark(group, first, last + 1, tag, lsn, value[_VALUE.size :])
 
 

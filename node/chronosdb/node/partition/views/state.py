@@ -59,7 +59,7 @@ _AROUND_OUTBOX: Final = _OUTBOX[:-1], _OUTBOX + b"\0"
 _RESULTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _GROUP_KINDS: Final = frozenset(
-    {Kind.SETTLE, Kind.RETRY, Kind.ROSTER, Kind.LOANS, Kind.GROUP, Kind.GROUPS}
+    {Kind.SETTLE, Kind.RETRY, Kind.RERUN, Kind.ROSTER, Kind.LOANS, Kind.GROUP, Kind.GROUPS}
 )
 #: On hot paths, a global is cheaper to look up than an attribute of the enum.
 _CARRY: Final = Kind.CARRY
@@ -321,11 +321,17 @@ class PartitionState:
         match record.kind:
             case Kind.SETTLE:
                 body = records.read_settle(record)
-                self.groups.settle(body)
                 if body.reason and body.reason != SettleReason.MOVED:
-                    self.outcomes.settle(body, record, self.trimmed_position)
+                    group = self.groups.get(body.group)
+                    self.outcomes.settle(body, record, self.trimmed_position, group)
+                self.groups.settle(body)
             case Kind.RETRY:
                 self.groups.retry(records.read_retries(record))
+            case Kind.RERUN:
+                reruns = records.read_retries(record)
+                self.groups.rerun(reruns)
+                self.outcomes.rerun(reruns, record.lsn, self.trimmed_position)
+                self.old.forget_progress()
             case Kind.ROSTER:
                 self.groups.change_roster(records.read_roster(record))
             case Kind.LOANS:

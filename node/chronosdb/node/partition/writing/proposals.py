@@ -324,7 +324,8 @@ class SettleProposal:
         self._state = state
         self._reason = reason
         self._runs: list[Run] = []
-        self._notes: tuple[records.FailureNote, ...] = ()
+        #: Each note, and whether its job's ack is in this record.
+        self._notes: tuple[tuple[records.FailureNote, bool], ...] = ()
         self._note_bytes = 0
         self._outcomes: list[Outcome] = []
         self._decided = False
@@ -343,9 +344,9 @@ class SettleProposal:
         """Tell whether a note can join this request. A large one needs a request of its own."""
         return self._note_bytes + note.nbytes < _JOINED_BYTES
 
-    def add_note(self, note: records.FailureNote) -> None:
-        """Add a note to the record."""
-        self._notes += (note,)
+    def add_note(self, note: records.FailureNote, *, with_ack: bool = False) -> None:
+        """Add a note. One that comes `with_ack` is dropped if a transaction ends its job first."""
+        self._notes += ((note, with_ack),)
         self._note_bytes += note.nbytes
 
     def add(self, runs: Iterable[Run], outcome: Outcome) -> None:
@@ -373,7 +374,12 @@ class SettleProposal:
         )
         if not self._notes:
             return settle
-        notes = [records.failure(note, staging.now_ms, staging.epoch) for note in self._notes]
+        is_settled = self._state.cursor.is_settled
+        notes = [
+            records.failure(note, staging.now_ms, staging.epoch)
+            for note, with_ack in self._notes
+            if not (with_ack and is_settled(records.unpack_runs(note.runs)[0][0]))
+        ]
         return records.atomic([*notes, settle] if self._runs else notes)
 
     def committed(self) -> None:

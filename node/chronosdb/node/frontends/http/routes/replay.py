@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.node.api.access import Action
-from chronosdb.node.api.operations.leaders import MAX_RESULTS, FindFailures, JobOutcome, ReadResults
+from chronosdb.node.api.operations.leaders import MAX_RESULTS, FindFailures, ReadResults
 from chronosdb.node.api.operations.stateless import ReplayPage
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -47,8 +47,7 @@ _ROWS_PER_TURN: Final = 512
 class ReplayQuery(EventFilter):
     """The order, the range and the page. With `by=offset`, `start` and `end` are offsets.
 
-    With `by=fired`, `outcomes` adds each event's outcome and status, and `outcome` or `status`
-    selects by it.
+    With `by=fired`, `outcomes` adds each event's status, and `status` selects by it.
     """
 
     by: ReplayBy = "offset"
@@ -56,7 +55,6 @@ class ReplayQuery(EventFilter):
     partition: m.PartitionId | None = None
     contains: Contains = ""
     outcomes: bool = False
-    outcome: JobOutcome | None = None
     status: str | None = None
     limit: Limit = 100
     cursor: Cursor = ""
@@ -66,11 +64,11 @@ class ReplayQuery(EventFilter):
         if self.newest_first and self.by != "fired":
             raise InvalidArgument("newest_first needs by=fired")
         if self.has_outcomes and self.by != "fired":
-            raise InvalidArgument("outcomes, outcome and status need by=fired")
+            raise InvalidArgument("outcomes and status need by=fired")
 
     @property
     def has_outcomes(self) -> bool:
-        return bool(self.outcomes or self.outcome or self.statuses)
+        return bool(self.outcomes or self.statuses)
 
     @property
     def statuses(self) -> list[str]:
@@ -80,19 +78,18 @@ class ReplayQuery(EventFilter):
     def selects_failures(self) -> bool:
         """Whether it wants only jobs that `FindFailures` finds."""
         statuses = set(self.statuses or STATUSES)
-        return self.outcome == "failed" or statuses <= {"failed", "terminated", "lost"}
+        return statuses <= {"failed", "terminated", "lost"}
 
 
 class ReplayedEvent(Event, kw_only=True):
     """A stored event with its latest due time. `fired_ts` is null unless the order is "fired".
 
-    Likewise, `cancelled_ts` needs the order "cancelled". If groups differ in their `outcome`, this is
+    Likewise, `cancelled_ts` needs the order "cancelled". If groups differ in their `status`, this is
     the one that needs attention most. `reason` is the start of its last failure's.
     """
 
     fired_ts: int | None
     cancelled_ts: int | None
-    outcome: JobOutcome | UnsetType = UNSET
     reason: str | UnsetType = UNSET
     status: str | UnsetType = UNSET
     cause: str | UnsetType = UNSET
@@ -120,7 +117,7 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         partitions = [query.partition]
     start, end = (_bound(query, name, call.now_ms()) for name in ("start", "end"))
     key = query.raw_key()
-    is_search = key or query.contains or query.task or query.outcome or query.status
+    is_search = key or query.contains or query.task or query.status
     rows, nbytes = search_share(partitions) if is_search else share(query.limit, partitions)
     credit = nbytes if query.newest_first else min(nbytes, rows * _TYPICAL_EVENT_BYTES)
     read_page = _reader(call, query, rows)
@@ -183,28 +180,26 @@ def _row(
 async def _with_outcomes(
     call: Call, request: ReadResults, rows: deque[_Row], query: ReplayQuery
 ) -> deque[_Row]:
-    """Add their outcomes to the rows at a request's positions, and keep those that are wanted."""
+    """Add their statuses to the rows at a request's positions, and keep those that are wanted."""
     kept = deque[_Row]()
     wanted = query.statuses
     for at in range(0, len(request.positions), MAX_RESULTS):
         some = replace(request, positions=request.positions[at : at + MAX_RESULTS])
         results = await call.session.on_leader(some)
-        for (outcome, reason), status, cause in zip(
+        for (_, reason), status, cause in zip(
             results.rows, results.statuses, results.causes, strict=True
         ):
             row = rows.popleft()
-            if query.outcome in {None, outcome} and (not wanted or status in wanted):
+            if not wanted or status in wanted:
                 row.convert = partial(
-                    _explained, row.convert, outcome, reason=reason, status=status, cause=cause
+                    _explained, row.convert, reason=reason, status=status, cause=cause
                 )
                 kept.append(row)
     return kept
 
 
-def _explained(
-    convert: Callable[[], ReplayedEvent], outcome: JobOutcome, **texts: str | None
-) -> ReplayedEvent:
-    return replace(convert(), outcome=outcome, **{name: one for name, one in texts.items() if one})
+def _explained(convert: Callable[[], ReplayedEvent], **texts: str | None) -> ReplayedEvent:
+    return replace(convert(), **{name: one for name, one in texts.items() if one})
 
 
 async def _rest(call: Call, request: m.Replay) -> m.ReplayPlace:

@@ -1,4 +1,4 @@
-"""Endpoints that tell what became of fired events in each group, and make retries due."""
+"""Endpoints that tell what became of fired events in each group, and have jobs run again."""
 
 from collections import deque
 from contextlib import nullcontext
@@ -12,6 +12,7 @@ from msgspec.structs import fields
 from chronosdb.client.results import story_of
 from chronosdb.common.arguments import span_ms
 from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.groups import RerunJob
 from chronosdb.node.api.operations.leaders import ChangeAt
 from chronosdb.node.api.operations.stateless import MAX_WAIT_MS
 from chronosdb.node.api.operations.waiting import WatchEnd
@@ -145,6 +146,25 @@ class RetrySelection(Input):
             raise InvalidArgument("partition and offset need exactly one id in ids")
         if self.all == (self.ids is not None):
             raise InvalidArgument('give either ids, or "all": true for every waiting retry')
+
+
+class FailedEvent(Input):
+    """A fired event, by its id and its place. With `group`, only its job in that group counts."""
+
+    message_id: MessageId
+    partition: PartitionId
+    offset: Count
+    group: Name | None = None
+
+
+class Rerun(Output):
+    """An event that has failed, and the groups that now run it again."""
+
+    message_id: str
+    partition: int
+    offset: int
+    groups: list[str]
+    duplicate: bool
 
 
 @routes.get("/topics/{topic}/story", timeout_s=MAX_WAIT_MS / 1000 + 30)
@@ -290,3 +310,15 @@ async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) 
     else:
         result.stop_at(await _LISTING.walk(call, partitions, step, body.cursor))
     return result
+
+
+@routes.post("/topics/{topic}/rerun")
+async def run_again(call: Call, topic: Name, body: FailedEvent) -> Rerun:
+    """Run a job again in each group in which it has failed or was lost. It stays the same job.
+
+    A job that runs again already, or has done so, is left alone. One that has never failed gives 409.
+    """
+    place = body.partition, body.offset
+    request = RerunJob(topic, *place, check_message_id(body.message_id), body.group)
+    groups = await call.retry(call.session.rerun, request)
+    return Rerun(body.message_id, *place, groups, duplicate=not groups)

@@ -1,4 +1,4 @@
-"""The endpoint that counts fired events by the name of their job and by their outcome."""
+"""The endpoint that counts fired events by the name of their job and by their status."""
 
 from collections import defaultdict
 from typing import Annotated, Final
@@ -9,7 +9,6 @@ from msgspec import Meta
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.leaders import (
     MAX_TALLY_EVENTS,
-    JobOutcome,
     Tallies,
     Tally,
     TallyTasks,
@@ -40,7 +39,6 @@ class TaskRuns(Output):
 
     task: str | None
     runs: int
-    outcomes: dict[JobOutcome, int]
     mean_ms: int | None
     max_ms: int | None
     statuses: dict[JobStatus, int]
@@ -66,7 +64,7 @@ class TaskTable(Output):
 
 @routes.get("/topics/{topic}/tasks")
 async def list_tasks(call: Call, topic: Name, query: TaskQuery) -> TaskTable:
-    """Count the latest fired events by name and outcome, with the durations of their attempts."""
+    """Count the latest fired events by name and status, with the durations of their attempts."""
     await call.partitions(Action.READ, topic)
     now_ms = call.now_ms()
     asked_ms = time_ms("since", query.since, now_ms, bound=True)
@@ -102,14 +100,14 @@ async def list_tasks(call: Call, topic: Name, query: TaskQuery) -> TaskTable:
 
 
 def _row(name: str, tally: Tally) -> TaskRuns:
-    runs = sum(tally.outcomes.values())
+    runs = sum(tally.statuses.values())
     mean_ms = tally.total_ms // tally.timed if tally.timed else None
     max_ms = tally.max_ms if tally.timed else None
     wait_ms = tally.waited_ms // tally.started if tally.started else None
     later = tally.statuses, tally.failed_ms or None, tally.p95_ms, wait_ms
-    return TaskRuns(name or None, runs, tally.outcomes, mean_ms, max_ms, *later)
+    return TaskRuns(name or None, runs, mean_ms, max_ms, *later)
 
 
 def _rank(row: TaskRuns) -> tuple[int, int, int, str]:
-    failed = row.outcomes.get("failed", 0) + row.statuses.get("lost", 0)
-    return -failed, -row.outcomes.get("retrying", 0), -row.runs, row.task or ""
+    failed = sum(row.statuses.get(status, 0) for status in ("failed", "terminated", "lost"))
+    return -failed, -row.statuses.get("retrying", 0), -row.runs, row.task or ""

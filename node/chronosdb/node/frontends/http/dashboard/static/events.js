@@ -1,10 +1,10 @@
 // Lists and searches events, shows one, and cancels, restores, reschedules or fires them.
 
 import { eachTopic, get, isInternal, nullIf, overview, path, query, request, topicIn } from "./api.js";
-import { PREVIEW_BYTES, contentColumn, details, eventLink, fetchEvent, keyLink, keyOf, knownNames, nameColumns } from "./content.js";
+import { PREVIEW_BYTES, contentColumn, details, eventLink, fetchEvent, keyLink, knownNames, nameColumns } from "./content.js";
 import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
-import { againButton, copyId } from "./failures.js";
+import { againButton } from "./failures.js";
 import { content, moment, plural } from "./format.js";
 import { dueTime, publishButton, timeFields } from "./publish.js";
 import { lastCancelId, noteCancel, restoreButton, undoNotice } from "./restore.js";
@@ -145,7 +145,7 @@ function filters(topics, params) {
       ),
     ),
     stateOf(params) === "fired" &&
-      field("Status", select({ name: "status", onchange }, statuses, params.status ?? params.outcome)),
+      field("Status", select({ name: "status", onchange }, statuses, params.status)),
     field("Job name", filterInput("task", params.task, "input.wide", "names")),
     h("datalist", { id: "names" }, [...knownNames].sort().map((value) => h("option", { value }))),
     field(
@@ -233,8 +233,8 @@ async function list({ axes, topics }, params) {
         limit: params.topic ? 50 : 5,
         max_payload: PREVIEW_BYTES,
       });
-    const { status, outcome } = params;
-    const outcomes = state === "fired" && { outcomes: true, status, outcome };
+    const { status } = params;
+    const outcomes = state === "fired" && { outcomes: true, status };
     const page = await read(outcomes);
     if (!page.events.length && !page.next) return null;
     const count = page.next || params.cursor ? known.get(topic) : page.events.length;
@@ -266,7 +266,6 @@ async function list({ axes, topics }, params) {
           linkButton(`Look among ${order ? "pending" : "fired"} events`, "events", {
             ...params,
             cursor: null,
-            outcome: null,
             status: null,
             state: order ? null : "fired",
           }),
@@ -312,7 +311,7 @@ const columns = (topic, rows, params = {}, states = [["State", stateBadge], DUE]
 ];
 
 const outcomeColumns = (rows) => [
-  ...(rows[0].outcome ? [["Status", (row) => statusBadge(row.status ?? row.outcome)]] : []),
+  ...(rows[0].status ? [["Status", (row) => statusBadge(row.status)]] : []),
   ...(rows.some(({ reason }) => reason) ? [["Reason", ({ reason }) => mono(reason ?? ""), "half"]] : []),
   ["Fired", (event) => fromNow(event.fired_ts)],
   // Names and reasons need the room.
@@ -385,10 +384,6 @@ export async function event(params) {
   const found =
     (params.offset && (await told().catch(nullIf(404)))) ||
     (await told({ partition: null, offset: null }));
-  if (found.groups.some(hasFailed)) {
-    const copy = { message_id: copyId(found), ...keyOf(found), max_payload: 0 };
-    found.copy = await get(path`/topics/${topic}/event`, copy).catch(nullIf(404));
-  }
   const isQueued = found.groups.some(({ state }) => state === "waiting");
   const isRetrying = found.groups.some(({ state }) => state === "retrying");
   const isRunning = found.groups.some(({ state, stop_ts }) => state === "running" && !stop_ts);

@@ -6,7 +6,7 @@ import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
 import { moment, number, plural } from "./format.js";
 import { eachRow, selectable } from "./selection.js";
-import { hasFailed, statusBadge } from "./statuses.js";
+import { statusBadge } from "./statuses.js";
 import {
   button,
   card,
@@ -28,9 +28,7 @@ const ROWS_SHOWN = 100;
 const CAUSES_SHOWN = 20;
 const STEP_JOBS = 20;
 
-/** Return the id of the event that runs this one again, as the route `rerun` chooses it. */
-export const copyId = ({ partition, offset, published_ts }) =>
-  `again-${partition}-${offset}-${published_ts}`;
+const placeOf = ({ partition, offset }) => `${partition}-${offset}`;
 
 export async function failures(params) {
   const { topic, task, start, cursor, status = "failed,lost" } = params;
@@ -105,7 +103,7 @@ function panels({ events, next }, params) {
           ["Was due", (event) => fromNow(event.fired_ts)],
           contentColumn(rows),
         ],
-        copyId,
+        placeOf,
         (ticked) => againButton("Run selected again", topic, `The selected jobs in ${topic}`, ticked),
       ),
     ),
@@ -122,7 +120,7 @@ export const againButton = (label, topic, subject, chosen) =>
       noun: "job",
       subject,
       effect:
-        "A dead letter is retried in its group. Any other failure is published as a new event, which every group of the topic receives. A job that was already run again is skipped.",
+        "Each job goes on in the groups in which it has failed or was lost. A job that was already run again is skipped.",
       count: () => ({ count: rows.length }),
       async run({ cursor = 0 }) {
         const next = cursor + STEP_JOBS;
@@ -134,20 +132,6 @@ export const againButton = (label, topic, subject, chosen) =>
 
 async function runAgain(topic, { message_id, partition, offset }) {
   const place = { message_id, partition, offset };
-  const { groups } = await get(path`/topics/${topic}/story`, { ...place, max_payload: 0 });
-  const failed = groups.filter(hasFailed);
-  if (failed.some(({ state }) => state !== "dead")) {
-    const { duplicate } = await request("POST", path`/topics/${topic}/rerun`, place);
-    return { count: duplicate ? 0 : 1 };
-  }
-  const ids = failed.flatMap((one) => (one.letter_state === "listed" ? one.letter_id : []));
-  if (!ids.length) return { count: 0 };
-  // The search for a letter may take several requests.
-  let count = 0;
-  for (let cursor = ""; cursor !== null; ) {
-    const page = await request("POST", path`/topics/${topic}/dead-letters/retry`, { ids, cursor });
-    count += page.count;
-    cursor = page.next;
-  }
-  return { count };
+  const { duplicate } = await request("POST", path`/topics/${topic}/rerun`, place);
+  return { count: duplicate ? 0 : 1 };
 }

@@ -8,6 +8,7 @@ export const STATUSES = {
   lost: ["bad", "Its worker has gone without reporting an end. It does not run again by itself."],
   terminated: ["warn", "Its worker has killed it on request."],
   retrying: ["warn"],
+  purged: ["plain", "Its job failed, and its dead letter was discarded."],
   retried: ["plain", "Its job was sent again, as a new event."],
   expired: ["warn", "It expired before the group handled it."],
   running: ["info"],

@@ -1,7 +1,7 @@
 // What each group did with a fired event: its outcome, its failed attempts and their tracebacks.
 
 import { path, request } from "./api.js";
-import { celeryHeaders, jsonValue, keyOf } from "./content.js";
+import { celeryHeaders, jsonValue } from "./content.js";
 import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
 import { againButton } from "./failures.js";
@@ -113,9 +113,7 @@ function tools(topic, event, { group, state, status, letter_id, letter_state }) 
   const subject = `${event.message_id} in ${topic}`;
   if (status === "retried") return linkButton("Find the next run", "events", runsOf(topic, event));
   if (state !== "dead" && hasFailed({ status }))
-    return event.copy
-      ? linkButton("Open its rerun", "event", { topic, id: event.copy.message_id, ...keyOf(event) })
-      : againButton("Run again", topic, subject, () => [event]);
+    return againButton("Run again", topic, subject, () => [event]);
   if (state === "retrying") return retryButton("Retry now", topic, group, subject, () => [event]);
   return (
     state === "dead" &&

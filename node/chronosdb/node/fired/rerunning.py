@@ -1,0 +1,87 @@
+"""Runs one event again in the groups in which it has failed or was lost. It works on any node."""
+
+import hashlib
+from typing import NamedTuple
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.fired.dead_letters import DeadLetters
+from chronosdb.node.fired.stories import Stories
+from chronosdb.node.partition.stored.targeted import as_published
+from chronosdb.node.partition.views import failed_jobs
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.peers.task_messages import FailedJob, RerunJob, ResolveJobs
+from chronosdb.wire import EventBatch, encode_batch
+from chronosdb.wire import messages as m
+from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
+from chronosdb.wire.errors import Conflict, NotFound
+from chronosdb.wire.letters import FailureInfo, with_failure_info
+from chronosdb.wire.text import quoted, text_id
+
+
+class Rerunner(NamedTuple):
+    """Serves requests to run a job again."""
+
+    broker: Broker
+    stories: Stories
+    letters: DeadLetters
+
+    async def rerun(self, request: RerunJob) -> list[str]:
+        """Run the event that a request names again, and return the groups in which it does so.
+
+        Raises:
+            NotFound: there is no such event.
+            Conflict: it has never failed.
+        """
+        story = await self._story(request, request.message_id, request.offset)
+        name = quoted(text_id(request.message_id))
+        if story.event.state != "fired":
+            raise NotFound(f"topic {request.topic!r} has no fired event {name} at that place")
+        if not any(one.failures or one.status in failed_jobs.STATUSES for one in story.groups):
+            raise Conflict(f"job {name} has not failed: publish it under a new id to repeat it")
+        failed = (one for one in story.groups if one.status in failed_jobs.STATUSES)
+        return [one.group for one in failed if await self._rerun(request, story.event, one)]
+
+    async def _story(self, request: RerunJob, name: bytes, offset: int | None) -> m.StoryReply:
+        where = request.topic, request.partition
+        return await self.broker.router.call(
+            m.GetStory(NO_REQUEST, *where, name, 0, offset, request.group)
+        )
+
+    async def _rerun(self, request: RerunJob, event: m.GetReply, outcome: m.GroupOutcome) -> bool:
+        original = as_published(EventBatch(event.batch), 0)[1]
+        letter_id = (outcome.letter_id or "").encode()
+        if outcome.letter_state not in {None, "listed"}:
+            return False
+        resolution = "unfit"
+        if self.broker.feature_level >= ResolveJobs.level:
+            job = FailedJob(event.offset, original.message_id, outcome.group, letter_id)
+            change = ResolveJobs(request.topic, request.partition, "rerun", [job])
+            [resolution] = (await self.broker.router.call(change)).resolutions
+        if not letter_id:
+            is_copied = resolution == "unfit" and await self._copy(request, event, outcome)
+            return is_copied or resolution == "done"
+        # For a job that runs again already, this only takes the letter off the list.
+        letter = await self.stories.letter(request.topic, letter_id, original.key or None)
+        ranges = letter.place and [(*letter.place, letter.place[1] + 1)]
+        ids = [letter_id.decode()]
+        retried = await self.letters.retry(request.topic, ids, outcome.group, None, ranges)
+        return resolution == "done" or (resolution == "unfit" and retried.retried > 0)
+
+    async def _copy(self, request: RerunJob, event: m.GetReply, outcome: m.GroupOutcome) -> bool:
+        """Publish a targeted event in place of a job, and tell whether that is new."""
+        original = as_published(EventBatch(event.batch), 0)[1]
+        place = request.topic, request.partition, event.offset
+        names = text_id(original.message_id), original.due_ms
+        failure = FailureInfo("", outcome.group, 0, *place, *names)
+        digest = hashlib.blake2b(repr((failure, event.published_ms)).encode(), digest_size=16)
+        copy = original._replace(
+            message_id=b"retry-" + digest.hexdigest().encode(),
+            due_ms=NOW,
+            meta=with_failure_info(original.meta, failure),
+            flags=RELATIVE | TARGETED,
+            expires_ms=None,
+        )
+        batch = EventBatch(encode_batch([copy]))
+        is_new = not (await self._story(request, copy.message_id, None)).event.state
+        await self.broker.router.publish(request.topic, request.partition, batch)
+        return is_new

@@ -1,0 +1,185 @@
+"""Runs failed jobs again in their places, and notes what has become of their dead letters (I47).
+
+A RERUN record makes a job unsettled again in one group, with a retry whose attempts go on counting.
+Each request is decided in a commit of its own, where the marks are those of all earlier records. So
+it changes no job that has just got another ending, and can safely be repeated.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import numpy as np
+import trio
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import await_callback_in_time
+from chronosdb.node.fired.outcomes import MarkReader, letter_of, settled_state, status_of
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.records import FailureNote, RetryRow, pack_runs
+from chronosdb.node.partition.stored.targeted import as_published
+from chronosdb.node.partition.views import failed_jobs
+from chronosdb.node.partition.views.event_state import EventState, event_state
+from chronosdb.node.partition.views.outcomes import Mark
+from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
+from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.node.peers.task_messages import FailedJob, JobsResolved, Resolution, ResolveJobs
+from chronosdb.sched import RunSet
+from chronosdb.sched.retry import ATTEMPTS_MAX
+from chronosdb.wal import Draft
+from chronosdb.wire.errors import ChronosError, Overloaded
+
+#: The most reruns that wait in one group of a partition. They take memory, as retries do.
+RERUNS_MAX: Final = 100_000
+#: How long a request waits for the jobs that are just becoming dead letters, and how often it looks.
+_SETTLING_S: Final = 2.0
+_LOOK_S: Final = 0.005
+#: The most that one job takes in a record, with a group of its own.
+_JOB_BYTES: Final = 320
+
+
+class _Placed(NamedTuple):
+    """A job of a request, whose event is stored and has fired."""
+
+    row: int
+    job: FailedJob
+    position: int
+    key: bytes | None
+
+
+async def resolve_jobs(
+    broker: Broker, consumers: Consumers, leader: Partition, request: ResolveJobs
+) -> JobsResolved:
+    """Serve a `ResolveJobs`."""
+    modes = {info.group: info.mode for info in broker.groups(request.topic)}
+    placed = [
+        one
+        for one in await _place(leader, request.jobs)
+        if modes.get(one.job.group, KAFKA_MODE) != KAFKA_MODE
+    ]
+    for name in {one.job.group for one in placed} & leader.groups.keys():
+        if leader.deliveries.opened_group(name) is None:  # Only an open group settles letters.
+            consumers.open_group(leader, name, modes[name])
+    change = _Change(leader, request, placed)
+    with trio.move_on_after(_SETTLING_S):
+        while any(map(change.is_settling, placed)):
+            await trio.sleep(_LOOK_S)
+            leader.check_serving()
+    if placed:
+        await await_callback_in_time(change.submit)
+    return JobsResolved(change.resolutions)
+
+
+async def _place(leader: Partition, jobs: Sequence[FailedJob]) -> list[_Placed]:
+    """Find the positions and keys of those jobs that are stored under their ids."""
+    offsets = [
+        offset
+        for offset in sorted({job.offset for job in jobs})
+        if offset < leader.end_offset and leader.is_stored(offset) and leader.may_show(offset)
+        if event_state(leader.timers, offset) is EventState.FIRED
+    ]
+    events: dict[int, tuple[bytes, bytes | None]] = {}
+
+    def note(first: int, page: Page) -> None:
+        for row, offset in enumerate(offsets[first : first + page.batch.count]):
+            events[offset] = as_published(page.batch, row)[1].message_id, page.batch.key(row)
+
+    await leader.events.bulk.visit(np.array(offsets, np.int64), note)
+    firings = await leader.firings(offsets)
+    placed = [
+        _Placed(row, job, firings[job.offset].position, events[job.offset][1])
+        for row, job in enumerate(jobs)
+        if job.offset in firings and events[job.offset][0] == job.message_id
+    ]
+    return sorted(placed, key=lambda one: one.position)
+
+
+class _Change:
+    """One request's record."""
+
+    def __init__(self, leader: Partition, request: ResolveJobs, placed: list[_Placed]) -> None:
+        self._leader = leader
+        self._action = request.action
+        self._placed = placed
+        self.resolutions: list[Resolution] = ["unfit"] * len(request.jobs)
+        #: By group and position: the jobs that the record changes, and their last attempts.
+        self._chosen = defaultdict[str, dict[int, tuple[_Placed, int]]](dict)
+
+    def is_settling(self, one: _Placed) -> bool:
+        """Tell whether a job has ended, but its letter or the end of a late lease is to come."""
+        if (queue := self._leader.deliveries.queue(one.job.group)) is None:
+            return False
+        is_leased = bool(queue.leases(one.position, one.position + 1))
+        return queue.is_given_up(one.position) or (
+            is_leased and queue.cursor.is_settled(one.position)
+        )
+
+    def submit(self, outcome: Outcome) -> None:
+        """Queue the record. A purge frees space, so a full disk takes its notes."""
+        written = partial(self._written, outcome)
+        nbytes = _JOB_BYTES * len(self._placed)
+        is_rerun = self._action == "rerun"
+        self._leader.submit(WriteProposal(self._draft, written, nbytes, is_rerun, exclusive=True))
+
+    def _draft(self, staging: Staging) -> Draft | None:
+        self._chosen.clear()
+        reader = MarkReader(self._leader)
+        for one in self._placed:
+            marks = reader.now(one.job.group, one.position)
+            self.resolutions[one.row] = resolution = self._resolution(one, marks)
+            if resolution == "done":
+                attempts = (mark.noted[0] for mark in marks if mark.is_failure or mark.is_rerun)
+                last = max([1, one.job.attempts, *attempts])
+                self._chosen[one.job.group][one.position] = one, last
+        when = staging.now_ms, staging.epoch
+        parts = [self._part(name, *when) for name in self._chosen]
+        return records.atomic(parts) if parts else None
+
+    def _part(self, name: str, now_ms: int, epoch: int) -> Draft:
+        chosen = self._chosen[name].items()
+        if self._action == "rerun":
+            rows = [
+                RetryRow(at, min(last + 1, ATTEMPTS_MAX), now_ms, 0) for at, (_, last) in chosen
+            ]
+            return records.rerun(name, rows, now_ms, epoch)
+        runs = pack_runs(RunSet((at, at + 1) for at, _ in chosen))
+        note = FailureNote(name, runs, 0, "", False, None, None, self._action)
+        return records.failure(note, now_ms, epoch)
+
+    def _resolution(self, one: _Placed, marks: Sequence[Mark]) -> Resolution:
+        leader = self._leader
+        name = one.job.group
+        first = max(leader.first_position, leader.events.compacted_end)
+        if name not in leader.groups or one.position < max(first, leader.outcomes.start_of(name)):
+            return "unfit"
+        letter_id = one.job.letter_id
+        if letter_id and letter_id != letter_of(leader, name, one.position, marks):
+            is_earlier = any(mark.is_rerun and one.job.attempts < mark.noted[0] for mark in marks)
+            return "passed" if is_earlier else "unfit"
+        if self.is_settling(one):
+            raise Overloaded(f"a job of group {name!r} is just ending; try again")
+        state = settled_state(leader, name, one.position, marks)
+        if state is None or one.position in self._chosen.get(name, ()):
+            return "passed"
+        has_failed = status_of(leader, name, one.position, state, marks) in failed_jobs.STATUSES
+        if self._action != "rerun":
+            return "done" if has_failed and state == "dead" else "passed"
+        if not (has_failed or state == "dead"):
+            return "passed"
+        waiting = len(leader.groups[name].reruns or ()) + len(self._chosen.get(name, ()))
+        return "done" if waiting < RERUNS_MAX and (letter_id or state != "dead") else "unfit"
+
+    def _written(self, outcome: Outcome, error: ChronosError | None) -> None:
+        leader = self._leader
+        for name, chosen in self._chosen.items() if not error and self._action == "rerun" else ():
+            if (queue := leader.deliveries.queue(name)) is not None:
+                retries = leader.groups[name].retries
+                for position, (one, _) in chosen.items():
+                    queue.rerun(position, retries[position], one.key)
+                leader.deliveries.wake()
+        outcome(error)
