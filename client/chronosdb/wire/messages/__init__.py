@@ -25,6 +25,7 @@ from chronosdb.wire.messages.consuming import *
 from chronosdb.wire.messages.dead_letters import *
 from chronosdb.wire.messages.erasure import *
 from chronosdb.wire.messages.events import *
+from chronosdb.wire.messages.former import *
 from chronosdb.wire.messages.groups import *
 from chronosdb.wire.messages.pending import *
 from chronosdb.wire.messages.replay import *
@@ -33,7 +34,6 @@ from chronosdb.wire.messages.schedules import *
 from chronosdb.wire.messages.selecting import *
 from chronosdb.wire.messages.stats import *
 from chronosdb.wire.messages.stories import *
-from chronosdb.wire.messages.tasks import *
 from chronosdb.wire.messages.timeline import *
 from chronosdb.wire.messages.topics import *
 from chronosdb.wire.messages.transactions import *

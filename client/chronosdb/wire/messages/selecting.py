@@ -1,16 +1,16 @@
 """The selector of events, and the requests that change what it selects."""
 
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
-from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
+from chronosdb.wire.limits import MAX_TASK_CHARS, MAX_TIME_MS, MIN_TIME_MS
 from chronosdb.wire.messages.base import ChosenOf, Count, Key, Millis, PartitionRequest
 from chronosdb.wire.messages.consuming import Label
 from chronosdb.wire.messages.events import EventId
 from chronosdb.wire.messages.pending import Changed
-from chronosdb.wire.messages.tasks import TaskName
 
+TaskName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_TASK_CHARS)]
 #: The last state from which a cancel takes an event. Each includes those before it.
 Reach: TypeAlias = Literal["pending", "queued", "retries", "running"]
 

@@ -1,7 +1,7 @@
 """Messages that report fired events' outcomes in each group, make retries due, and withdraw."""
 
 import json
-from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
 
@@ -19,10 +19,8 @@ from chronosdb.wire.messages.base import (
     PartitionRequest,
     RequestId,
 )
-from chronosdb.wire.messages.consuming import Label
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.events import MAX_BATCH_IDS, GetReply
-from chronosdb.wire.messages.pending import CancelId, Changed, PageRows
 from chronosdb.wire.statuses import has_ended
 
 #: The events in one `GroupEventsPage`, each of which may have a traceback.
@@ -33,7 +31,6 @@ ActiveState: TypeAlias = Literal["running", "retrying"]
 #: Where a `WithdrawWhere` continues: (False, schedule_ts, offset) among the pending events, and then
 #: (True, start, stop) among the positions of the fired ones.
 WithdrawPlace: TypeAlias = tuple[bool, Millis, Count]
-_Reach: TypeAlias = Literal["queued", "retries", "running"]
 
 
 class WorkerInfo(Struct, frozen=True, array_like=True):
@@ -285,37 +282,6 @@ class CancelMany(PartitionRequest[CancelledMany], frozen=True, array_like=True, 
     partitions: ChosenOf = 0
 
 
-class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336):
-    """Cancel an event, or if it has fired, withdraw it from the groups that have not started it.
-
-    The outcome is "partly_cancelled" if another group has started it.
-    """
-
-    when_busy = "waits"
-    effort = 9
-    #: The last state from which it takes an event.
-    reach: ClassVar[_Reach] = "queued"
-
-    message_id: RawId
-    partitions: ChosenOf = 0
-    key: Key | None = None
-
-
-class WithdrawRetries(Withdraw, frozen=True, array_like=True, tag=343):
-    """Do what `Withdraw` does, and also stop the event's waiting retries."""
-
-    reach: ClassVar[_Reach] = "retries"
-
-
-class WithdrawRunning(WithdrawRetries, frozen=True, array_like=True, tag=640):
-    """Do what `WithdrawRetries` does, and also stop the event's running attempts."""
-
-    reach = "running"
-
-    #: The node that takes the request replaces this with the name of its session's user.
-    user: Label = ""
-
-
 class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
     """The number of events cancelled or withdrawn, and the cursor to continue from (None if done)."""
 
@@ -324,34 +290,3 @@ class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
     #: As in `CancelledWhere`; None for a page of fired events.
     now_ms: Millis | None = None
     has_id: bool = False
-
-
-class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=True, tag=337):
-    """Do what `CancelWhere` does, and then withdraw the matching events that have fired."""
-
-    when_busy = "follows"
-    #: As in `CancelByTask`.
-    reach: ClassVar[str] = "queued"
-
-    start_ms: Millis
-    end_ms: Millis
-    key: Key | None
-    after: WithdrawPlace | None
-    limit: PageRows
-    dry_run: bool
-    cancel_id: CancelId | None = None
-
-
-class WithdrawRetriesWhere(WithdrawWhere, frozen=True, array_like=True, tag=344):
-    """Do what `WithdrawWhere` does, and also stop the waiting retries of the matching events."""
-
-    reach = "retries"
-
-
-class WithdrawRunningWhere(WithdrawRetriesWhere, frozen=True, array_like=True, tag=641):
-    """Do what `WithdrawRetriesWhere` does, and also stop the matching events' running attempts."""
-
-    reach = "running"
-
-    #: As in `WithdrawRunning`.
-    user: Label = ""

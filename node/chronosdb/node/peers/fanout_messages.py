@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, get_args
 import msgspec
 from msgspec import Meta, Struct
 
+from chronosdb.node.peers.former_messages import ChangeAt, RescheduleByTask, RescheduleWhere
 from chronosdb.node.peers.kafka_messages import (
     FindRepeats,
     FindUnstable,
@@ -27,8 +28,6 @@ from chronosdb.node.peers.split_messages import (
     SurveySplit,
 )
 from chronosdb.node.peers.stateless_messages import (
-    ChangeAt,
-    RescheduleWhere,
     StatelessRequest,
     StatelessResponse,
 )
@@ -36,7 +35,6 @@ from chronosdb.node.peers.task_messages import (
     FindFailures,
     NoteEnd,
     ReadResults,
-    RescheduleByTask,
     ResolveJobs,
     TallyTasks,
     WatchEnd,

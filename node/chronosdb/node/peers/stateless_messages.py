@@ -5,12 +5,9 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 from msgspec import Meta, field
 
 from chronosdb.wire import messages as m
-from chronosdb.wire.batch import NOW
-from chronosdb.wire.limits import MAX_DELAY_MS, MAX_TIME_MS
-from chronosdb.wire.messages.base import Count, Key, Message, Millis, Name, PartitionId, Reason
-from chronosdb.wire.messages.consuming import Label
-from chronosdb.wire.messages.pending import PageRows, Place
-from chronosdb.wire.messages.stories import RawId
+from chronosdb.wire.limits import MAX_DELAY_MS
+from chronosdb.wire.messages.base import Count, Message, Millis, Name, PartitionId, Reason
+from chronosdb.wire.messages.pending import Place
 
 MAX_PULL_EVENTS: Final = 1000
 MAX_WAIT_MS: Final = 60_000
@@ -19,8 +16,6 @@ MAX_LEASE_WATCHES: Final = 1024
 
 PullMode: TypeAlias = Literal["shared", "keyed", "fair"]
 Verdict: TypeAlias = Literal["ack", "nack", "dead_letter", "extend"]
-#: "change" does as `m.Change`, and "retry" as `m.RetryNow`. The others are the options of a cancel.
-ChangeAction: TypeAlias = Literal["change", "retry", "queued", "retries", "running"]
 
 
 class Lease(NamedTuple):
@@ -163,37 +158,6 @@ class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):
     count: Count
     skipped: Count
     next: Place | None
-
-
-class RescheduleWhere(m.Call[RescheduledWhere], frozen=True, array_like=True, tag=244):
-    """Move up to `limit` pending events in a time range to `due_ms`."""
-
-    topic: Name
-    partition: PartitionId
-    start_ms: Millis
-    end_ms: Millis
-    key: Key | None
-    after: Place | None
-    limit: PageRows
-    due_ms: Annotated[int, Meta(ge=-MAX_TIME_MS, le=MAX_TIME_MS)]
-
-
-class ChangeAt(m.Call[m.Changed], frozen=True, array_like=True, tag=660):
-    """Change the one event at an offset, and no other of its id.
-
-    The outcome is "not_found" if that event has another id or `key`, or has no retry to make due.
-    """
-
-    topic: Name
-    partition: PartitionId
-    offset: Count
-    message_id: RawId
-    action: ChangeAction
-    due_ms: Annotated[int, Meta(ge=NOW, le=MAX_TIME_MS)] | None = None
-    key: Key | None = None
-    group: Name | None = None
-    #: As in `m.WithdrawRunning`.
-    user: Label = ""
 
 
 class ReplayPage(Message, frozen=True, array_like=True, tag=246):

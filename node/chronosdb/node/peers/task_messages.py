@@ -1,24 +1,17 @@
-"""Peer messages with which the HTTP API awaits and learns the ends of jobs, and moves them by name."""
+"""Peer messages with which the HTTP API awaits and learns the ends of jobs."""
 
 from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
 
-from chronosdb.node.peers.stateless_messages import MAX_WAIT_MS, RescheduleWhere
+from chronosdb.node.peers.stateless_messages import MAX_WAIT_MS
 from chronosdb.wire import messages as m
 from chronosdb.wire.choices import JobStatus
 from chronosdb.wire.messages.base import Count, Message, Millis, Name, PartitionId
 from chronosdb.wire.messages.stories import RawId
-from chronosdb.wire.messages.tasks import TaskName
 
 MAX_RESULTS: Final = 2048
 MAX_TALLY_EVENTS: Final = 100_000
-
-
-class RescheduleByTask(RescheduleWhere, frozen=True, array_like=True, tag=874):
-    """Do as `RescheduleWhere`, for the jobs of one name."""
-
-    task: TaskName
 
 
 class Results(Message, frozen=True, array_like=True, tag=876):

@@ -12,15 +12,13 @@ from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
 from chronosdb.node.api.operations.groups import RerunJob
 from chronosdb.node.api.operations.leaders import (
-    ChangeAt,
     FindFailures,
     ListLastLetters,
     ReadResults,
-    RescheduleByTask,
-    RescheduleWhere,
     TallyTasks,
 )
 from chronosdb.node.groups.kafka.values import Caller, Join
+from chronosdb.node.peers.former_messages import ChangeAt, RescheduleByTask, RescheduleWhere
 from chronosdb.node.peers.stateless_messages import ExtendLeases, Pull, SettleLeases, WatchLeases
 from chronosdb.node.peers.task_messages import WatchEnd
 from chronosdb.wire import messages as m

@@ -9,13 +9,12 @@ from chronosdb.node.api.leader_requests import LEADER_REQUESTS
 from chronosdb.node.api.operations import pending, stories  # noqa: F401 - they declare requests
 from chronosdb.node.broker.router import Routable
 from chronosdb.node.peers.fanout_messages import ListLastLetters
-from chronosdb.node.peers.stateless_messages import ChangeAt, RescheduleWhere
+from chronosdb.node.peers.former_messages import ChangeAt, RescheduleByTask, RescheduleWhere
 from chronosdb.node.peers.task_messages import (
     MAX_RESULTS,
     MAX_TALLY_EVENTS,
     FindFailures,
     ReadResults,
-    RescheduleByTask,
     Tallies,
     Tally,
     TallyTasks,

@@ -11,8 +11,8 @@ from chronosdb.node.partition.pending import Page
 from chronosdb.node.partition.stored.page import fitting
 from chronosdb.node.partition.writing.changes import ChangeFoundProposal, Fields, Hint
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.stateless_messages import RescheduledWhere, RescheduleWhere
-from chronosdb.node.peers.task_messages import RescheduleByTask
+from chronosdb.node.peers.former_messages import RescheduleByTask, RescheduleWhere
+from chronosdb.node.peers.stateless_messages import RescheduledWhere
 from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.wire import BatchBuilder, EventBatch
 from chronosdb.wire import messages as m

@@ -16,7 +16,7 @@ from chronosdb.node.fired.withdrawing import kafka_groups
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing import links
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.stateless_messages import ChangeAt
+from chronosdb.node.peers.former_messages import ChangeAt
 from chronosdb.node.peers.task_messages import (
     FindFailures,
     ReadResults,
