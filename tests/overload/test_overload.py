@@ -41,7 +41,7 @@ def test_workers_send_every_request_that_passes():
 @pytest.mark.parametrize("kind", NEW_WORK)
 def test_a_request_declares_about_the_effort_that_it_takes(kind):
     costs_s = measured_costs_s()
-    assert 0.5 < costs_s[kind] / costs_s["Publish"] / getattr(m, kind).effort < 2
+    assert 0.5 < costs_s[kind] / costs_s["Publish"] / NEW_WORK[kind]("t", "name").effort < 2
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from chronosdb.client import (
     StoredEvent,
     TopicInfo,
 )
-from chronosdb.client.lookup import ChangeResult
+from chronosdb.client.results import ChangeResult
 from chronosdb.wire.event import Meta
 from tests.proof.error_text import text_of
 from tests.proof.history import Outcome, Recorder, content_of

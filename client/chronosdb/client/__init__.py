@@ -13,7 +13,6 @@ from chronosdb.client.connect import connect
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
-from chronosdb.client.lookup import ChangeResult
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.publishing.guard import Guard
 from chronosdb.client.publishing.hooks import Publication, add_publish_hook
@@ -22,6 +21,7 @@ from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail
 from chronosdb.client.results import (
+    ChangeResult,
     EraseResult,
     GroupEvent,
     PublishResult,

@@ -1,4 +1,4 @@
-"""Getting and cancelling many events by their ids. For each, the result is that of `lookup.py`."""
+"""Getting and cancelling many events by their ids. For each, the result is that of `IdWalk`."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Sized
@@ -6,10 +6,10 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TypeAlias
 
-from chronosdb.client.lookup import ChangeResult, checked_outcome
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.results import StoredEvent, stored_event
+from chronosdb.client.results import ChangeResult, StoredEvent, stored_event
 from chronosdb.common.arguments import check_name
+from chronosdb.common.id_walk import checked_outcome
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, InvalidArgument, ProtocolError
 from chronosdb.wire.event import Key, MessageId, check_key, check_message_id
@@ -73,7 +73,7 @@ class BatchLookup:
         ]
 
     async def cancel(self, *, queued: bool) -> list[ChangeResult]:
-        """Cancel the events in their home partitions, and then where `Lookup.change` would."""
+        """Cancel the events in their home partitions, and then where `IdWalk.change` would."""
         outcomes = await self._cancel(self._homes, queued=queued)
         if self._partitions > 1:
             places = await self._elsewhere(outcomes)
@@ -86,7 +86,7 @@ class BatchLookup:
         ]
 
     async def _elsewhere(self, at_home: dict[_Place, Outcome]) -> list[_Place]:
-        """Return the other places to change; see `Lookup._elsewhere`."""
+        """Return the other places to change; see `IdWalk._elsewhere`."""
         keyed = {i for i, (_, key) in enumerate(self._names) if key is not None}
         missed = {i for (i, _), outcome in at_home.items() if outcome == "not_found"}
         found = [home for home in self._homes if home[0] not in keyed and home[0] not in missed]

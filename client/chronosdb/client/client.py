@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from types import EllipsisType
+from uuid import UUID
 
 import anyio
 from anyio.abc import TaskGroup
@@ -13,7 +14,7 @@ from anyio.abc import TaskGroup
 from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
-from chronosdb.client.administration.group_events import group_events, listing_request, retry_now
+from chronosdb.client.administration.group_events import group_events, listing_request
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.administration.splitting import wait_for_split
 from chronosdb.client.administration.webhooks import Webhooks
@@ -31,7 +32,6 @@ from chronosdb.client.consuming.settlement import Settlement
 from chronosdb.client.consuming.subscription import Subscription, check_wait
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.joining import join_group
-from chronosdb.client.lookup import ChangeResult, Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import count_pending, list_pending, walk
@@ -58,12 +58,15 @@ from chronosdb.client.replay.options import ReplayOptions, check_follow, check_s
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail, open_tail
 from chronosdb.client.results import (
+    ChangeResult,
     EraseResult,
     GroupEvent,
     PublishResult,
     RestoreResult,
     StoredEvent,
     Story,
+    stored_event,
+    story_of,
 )
 from chronosdb.client.runtime.log import log
 from chronosdb.client.runtime.seams import Seams
@@ -91,8 +94,9 @@ from chronosdb.common.arguments import (
     split_pause_ms,
     time_ms,
 )
-from chronosdb.common.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
+from chronosdb.common.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue
 from chronosdb.common.durability import insync_warning
+from chronosdb.common.id_walk import IdWalk
 from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.common.retention import RetentionWarning, window_warning
 from chronosdb.common.reuse import check_reuse
@@ -140,9 +144,9 @@ from chronosdb.wire.messages import (
     SplitStatus,
     TopicInfo,
 )
-from chronosdb.wire.messages.selecting import Reach
+from chronosdb.wire.messages.selecting import Reach, reach_of
 from chronosdb.wire.tasks import check_task
-from chronosdb.wire.text import quoted
+from chronosdb.wire.text import quoted, text_id
 
 
 class Client:
@@ -603,7 +607,8 @@ class Client:
             NotFound: no such topic.
             InvalidArgument: the id or key is invalid.
         """
-        return await self._look_up(topic, message_id, key, Lookup.get)
+        found = await self._look_up(topic, message_id, key, IdWalk.find)
+        return found and stored_event(*found)
 
     async def get_many(
         self, topic: str, events: Iterable[tuple[MessageId, Key | None]], *, home_only: bool = False
@@ -634,9 +639,11 @@ class Client:
         """
         if group is not None:
             check_name("group", group)
-        if (checked := _check_place(place)) is None:
-            return await self._look_up(topic, message_id, key, lambda one: one.story(group))
-        return await self._look_up(topic, message_id, key, lambda one: one.story_at(checked, group))
+        checked = _check_place(place)
+        found = await self._look_up(
+            topic, message_id, key, lambda one: one.find_story(checked, group)
+        )
+        return found and story_of(*found)
 
     async def _locate_job(
         self, topic: str, message_id: str, key: Key | None, token: bytes
@@ -702,8 +709,8 @@ class Client:
             TypeError: a datetime is naive.
             NotFound: no such topic.
         """
-        selection = self._pending_filter(topic, start, end, key, task)
-        listing = partial(list_pending, self._cluster, self._topics, selection)
+        selector = self._selector(topic, start, end, key, task)
+        listing = partial(list_pending, self._cluster, self._topics, topic, selector)
         async for event in self._topics.listed(topic, listing):
             yield event
 
@@ -720,8 +727,8 @@ class Client:
 
         Arguments and errors are as for `pending`.
         """
-        selection = self._pending_filter(topic, start, end, key, task)
-        count = partial(count_pending, self._cluster, self._topics, selection)
+        selector = self._selector(topic, start, end, key, task)
+        count = partial(count_pending, self._cluster, self._topics, topic, selector)
         return await self._topics.read_all(topic, count)
 
     async def cancel(
@@ -756,12 +763,8 @@ class Client:
             Overloaded: the event was queued before a restart or failover, less than the topic's
                 ack timeout ago. A consumer may still hold it.
         """
-        withdraw = bulk.withdrawal(queued=queued, retries=retries, running=running)
-        cancel = partial(Lookup.change, due_ms=None, withdraw=withdraw)
-        if (checked := _check_place(place)) is not None:
-            reach: Reach = withdraw.reach if withdraw else "pending"
-            cancel = partial(Lookup.change_at, place=checked, due_ms=None, reach=reach)
-        return await self._look_up(topic, message_id, key, cancel)
+        reach = reach_of(queued=queued, retries=retries, running=running)
+        return await self._change(topic, message_id, key, place, reach=reach)
 
     async def cancel_many(
         self, topic: str, events: Iterable[tuple[MessageId, Key | None]], *, queued: bool = False
@@ -795,10 +798,21 @@ class Client:
         """
         due_ms, _ = due_time(at, after, self._seams.now_ms)
         due_ms = NOW if due_ms is None else due_ms
-        move = partial(Lookup.change, due_ms=due_ms)
-        if (checked := _check_place(place)) is not None:
-            move = partial(Lookup.change_at, place=checked, due_ms=due_ms, reach="pending")
-        return await self._look_up(topic, message_id, key, move)
+        return await self._change(topic, message_id, key, place, due_ms=due_ms)
+
+    async def _change(
+        self,
+        topic: str,
+        message_id: MessageId,
+        key: Key | None,
+        place: tuple[int, int] | None,
+        *,
+        due_ms: int | None = None,
+        reach: Reach = "pending",
+    ) -> ChangeResult:
+        change = partial(IdWalk.change, place=_check_place(place), due_ms=due_ms, reach=reach)
+        outcome = await self._look_up(topic, message_id, key, change)
+        return ChangeResult(text_id(check_message_id(message_id)), outcome)
 
     async def cancel_where(
         self,
@@ -823,15 +837,14 @@ class Client:
         even if that fails halfway. `progress` is called after each page with the number so far.
         Other arguments and errors are as for `pending`.
         """
-        selection = self._pending_filter(topic, start, end, key, task)
+        reach = reach_of(queued=queued, retries=retries, running=running)
+        selector = self._selector(topic, start, end, key, task, reach=reach)
         period = period or CancelPeriod()
         total, _ = await bulk.cancel(
             self._cluster.call,
-            partial(walk, self._topics, topic, is_dry=bool(dry_run), key=selection.key),
-            selection,
-            queued=queued,
-            retries=retries,
-            running=running,
+            partial(walk, self._topics, topic, is_dry=bool(dry_run), key=selector.key),
+            topic,
+            selector,
             dry_run=bool(dry_run),
             cancel_id=period.cancel_id or self._ids.token().hex(),
             period=period,
@@ -880,13 +893,14 @@ class Client:
         if overdue not in (None, *OVERDUE_CHOICES):
             raise InvalidArgument(f'overdue must be "deliver" or "skip", not {overdue!r}')
         kind = bulk.restore_request(cancel_id)
-        selection = self._pending_filter(topic, start, end, key)
+        selector = self._selector(topic, start, end, key)
         since_ms = None if since is None else time_ms("since", since, self._seams.now_ms)
         until_ms = None if until is None else time_ms("until", until, self._seams.now_ms)
         result, _ = await bulk.restore(
             self._cluster.call,
             partial(walk, self._topics, topic, is_dry=bool(dry_run)),
-            selection,
+            topic,
+            selector,
             kind=kind,
             since_ms=since_ms,
             until_ms=until_ms,
@@ -929,20 +943,24 @@ class Client:
         """
         return (await self._cluster.call(m.DescribeErasure(0, check_name("topic", topic)))).status
 
-    def _pending_filter(
+    def _selector(
         self,
         topic: str,
         start: Time | None,
         end: Time | None,
         key: Key | None,
         task: str | None = None,
-    ) -> PendingFilter:
-        return PendingFilter(
-            check_name("topic", topic),
-            MIN_TIME_MS if start is None else time_ms("start", start, self._seams.now_ms),
-            MAX_TIME_MS + 1 if end is None else time_ms("end", end, self._seams.now_ms),
-            None if key is None else check_key(key),
-            None if task is None else check_task(task),
+        *,
+        reach: Reach = "pending",
+    ) -> m.Selector:
+        """Validate the arguments of a call for many events."""
+        check_name("topic", topic)
+        return m.Selector(
+            start_ms=MIN_TIME_MS if start is None else time_ms("start", start, self._seams.now_ms),
+            end_ms=MAX_TIME_MS + 1 if end is None else time_ms("end", end, self._seams.now_ms),
+            key=None if key is None else check_key(key),
+            task=None if task is None else check_task(task),
+            reach=reach,
         )
 
     async def _look_up[T](
@@ -950,16 +968,16 @@ class Client:
         topic: str,
         message_id: MessageId,
         key: Key | None,
-        run: Callable[[Lookup], Awaitable[T]],
+        run: Callable[[IdWalk], Awaitable[T]],
     ) -> T:
-        """Validate the arguments, and call `run` with a `Lookup` for the event.
+        """Validate the arguments, and call `run` with an `IdWalk` for the event.
 
         It is called again if the topic's partition count turns out to have changed.
         """
         check_name("topic", topic)
         raw_id = check_message_id(message_id)
         checked_key = None if key is None else check_key(key)
-        lookup = partial(Lookup, self._cluster, topic, raw_id, checked_key)
+        lookup = partial(IdWalk, self._cluster.call_each, topic, raw_id, checked_key)
         return await self._topics.routed(topic, lambda count: run(lookup(count)))
 
     # ---- replay ------------------------------------------------------------------------------
@@ -1360,7 +1378,12 @@ class Client:
             NotFound: no such topic or group.
         """
         check_name("group", group)
-        return await retry_now(self._cluster, self._topics, check_name("topic", topic), group, ids)
+        if isinstance(ids, str | bytes | UUID):
+            raise TypeError("ids must be a list of ids, not one id")
+        raw_ids = None if ids is None else list(map(check_message_id, ids))
+        everywhere = partial(walk, self._topics, check_name("topic", topic), is_dry=False)
+        total, _ = await bulk.retry_now(self._cluster.call, everywhere, topic, group, raw_ids)
+        return total
 
     async def reset_group(
         self,

@@ -5,13 +5,14 @@ Every partition is asked, even for one key; see `chronosdb.wire.routing`.
 
 import heapq
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, page_events
 from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.topics import Topics
-from chronosdb.common.bulk import PendingFilter, Step, count_by_task
+from chronosdb.common import bulk
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
 from chronosdb.wire.limits import MAX_PAGE_ROWS
@@ -25,14 +26,14 @@ _PAGE_BYTES_MIN: Final = 64 * 1024
 
 
 async def list_pending(
-    cluster: Cluster, topics: Topics, selection: PendingFilter, partitions: int
+    cluster: Cluster, topics: Topics, topic: str, selector: m.Selector, partitions: int
 ) -> AsyncIterator[StoredEvent]:
     """Yield the matching unfired events, sorted by due time, then offset, then partition.
 
     Events are fetched one page per partition at a time, so the result is not a snapshot.
     """
-    asked = await topics.holding(selection.topic, selection.key, range(partitions))
-    cursors = {index: _Cursor(cluster, selection, index, len(asked)) for index in asked}
+    asked = await topics.holding(topic, selector.key, range(partitions))
+    cursors = {index: _Cursor(cluster, topic, selector, index, len(asked)) for index in asked}
     heap: list[tuple[int, int, int, StoredEvent]] = []
     await each(lambda number: _push(heap, number, cursors[number]), asked)
     while heap:
@@ -42,24 +43,15 @@ async def list_pending(
 
 
 async def count_pending(
-    cluster: Cluster, topics: Topics, selection: PendingFilter, partitions: int
+    cluster: Cluster, topics: Topics, topic: str, selector: m.Selector, partitions: int
 ) -> int:
     """Count the matching pending events in all partitions."""
-    asked = await topics.holding(selection.topic, selection.key, range(partitions))
-    if selection.task is not None:
-        counts = []
-
-        async def count(index: int) -> None:
-            counts.append(await count_by_task(cluster.call, selection, index))
-
-        await each(count, asked)
-        return sum(counts)
-    requests = [m.CountPending(0, selection.topic, index, *selection.criteria) for index in asked]
-    return sum(reply.count for reply in await cluster.call_each(requests))
+    asked = await topics.holding(topic, selector.key, range(partitions))
+    return await bulk.count(cluster.call_each, topic, selector, asked)
 
 
 async def walk(
-    topics: Topics, topic: str, step: Step, *, is_dry: bool, key: bytes | None = None
+    topics: Topics, topic: str, step: bulk.Step, *, is_dry: bool, key: bytes | None = None
 ) -> None:
     """Call `step` for every page of each partition that may have `key`, several at a time.
 
@@ -86,10 +78,10 @@ class _Cursor:
     """A paging reader of one partition's pending events."""
 
     def __init__(
-        self, cluster: Cluster, selection: PendingFilter, partition: int, partitions: int
+        self, cluster: Cluster, topic: str, selector: m.Selector, partition: int, partitions: int
     ) -> None:
         self._cluster = cluster
-        self._selection = selection
+        self._request = partial(m.ListEvents, 0, topic, partition, selector)
         self._partition = partition
         self._limit = max(_PAGE_ROWS_MIN, _PAGE_ROWS // partitions)
         #: Pages double in size: the first rows come quickly, and a long listing takes few requests.
@@ -103,7 +95,7 @@ class _Cursor:
         """Return the next event, or None at the end."""
         while not self._rows and self._more:
             page = await self._cluster.call(
-                self._selection.listing(self._partition, self._after, self._limit, self._page_bytes)
+                self._request(self._after, self._limit, self._page_bytes)
             )
             self._rows = page_events("pending", self._partition, page)[::-1]
             self._after = page.next

@@ -13,6 +13,7 @@ from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.choices import EventState, JobStatus
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.meta import decode_meta
+from chronosdb.wire.routing import Outcome
 from chronosdb.wire.statuses import STATUSES
 from chronosdb.wire.text import text_id
 
@@ -41,6 +42,17 @@ class PublishResult(msgspec.Struct, frozen=True, eq=False, gc=False):
     @property
     def _identity(self) -> tuple[str, int, int, bool]:
         return self.message_id, self.partition, self.offset, self.duplicate
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeResult:
+    """The result of `Client.cancel` or `Client.reschedule`.
+
+    An event that has already fired is reported in `outcome`, not as an error.
+    """
+
+    message_id: str
+    outcome: Outcome
 
 
 class EraseResult(msgspec.Struct, frozen=True):

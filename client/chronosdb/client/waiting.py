@@ -1,10 +1,10 @@
 """Waiting for a job's end. One request stays open on the partition's leader, and follows it."""
 
-from chronosdb.client.lookup import Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import Story, story_of
 from chronosdb.client.topics import Topics
+from chronosdb.common.id_walk import IdWalk
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.text import quoted, text_id
@@ -56,9 +56,9 @@ class Wait:
         """Return the place of the id's newest event, however long an outage lasts."""
 
         async def get(partitions: int) -> tuple[int, int] | None:
-            lookup = Lookup(self._cluster, self._topic, self._message_id, self._key, partitions)
-            event = await lookup.get()
-            return None if event is None else (event.partition, event.offset)
+            named = self._topic, self._message_id, self._key
+            found = await IdWalk(self._cluster.call_each, *named, partitions).find()
+            return found and (found[0], found[1].offset)
 
         for delay_s in self._cluster.retry.delays_s():
             try:

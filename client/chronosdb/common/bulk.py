@@ -1,13 +1,14 @@
-"""Bulk cancels and restores, as the client and the HTTP API perform them.
+"""Counts, bulk cancels, restores and retries, as the client and the HTTP API perform them.
 
 Each caller supplies its own way to send a request, and to walk over the partitions.
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from types import EllipsisType
 from typing import Any, Final, Literal, TypeAlias, get_args
 
@@ -18,6 +19,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 from chronosdb.wire.errors import Conflict, InvalidArgument
 from chronosdb.wire.limits import MAX_PAGE_ROWS, MAX_TIME_MS, MIN_TIME_MS
+from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.pending import Place
 
 Overdue: TypeAlias = Literal["deliver", "skip"]
@@ -28,35 +30,14 @@ FEW_PARTITIONS: Final = 4
 
 #: Sends a request to its partition's leader, and returns the response.
 Send: TypeAlias = Callable[[m.PartitionRequest[Any]], Awaitable[Any]]
+#: Does that for several requests of one kind, and returns the responses in order.
+SendEach: TypeAlias = Callable[[Sequence[m.PartitionRequest[Any]]], Awaitable[list[Any]]]
 #: Handles one page of a partition, which starts after the given place. Returns the place for the
 #: next page, or None at the end.
 Step: TypeAlias = Callable[[int, Any], Awaitable[Any]]
 #: Calls a `Step` for every page, and may repeat a call that fails. Returns a cursor if it stops
 #: early.
 Walk: TypeAlias = Callable[[Step], Awaitable[str | None]]
-
-
-@dataclass(frozen=True, slots=True)
-class PendingFilter:
-    """A filter for pending events due in [start_ms, end_ms), optionally of one key and name."""
-
-    topic: str
-    start_ms: int
-    end_ms: int
-    key: bytes | None
-    task: str | None = None
-
-    @property
-    def criteria(self) -> tuple[int, int, bytes | None]:
-        """The fields that select events in a request, except for the name."""
-        return self.start_ms, self.end_ms, self.key
-
-    def listing(
-        self, partition: int, after: Place | None, limit: int, page_bytes: int
-    ) -> m.ListPending | m.ListByTask:
-        """Return the request for one page of the selected events."""
-        fields = self.topic, partition, *self.criteria, after, limit, page_bytes
-        return m.ListByTask(0, *fields, self.task) if self.task else m.ListPending(0, *fields)
 
 
 class RestoreResult(msgspec.Struct, frozen=True):
@@ -92,9 +73,7 @@ class CancelPeriod:
     #: until it is filled in.
     cancel_id: str | None = field(default=None, compare=False)
 
-    def include(
-        self, reply: m.CancelledWhere | m.WithdrawnWhere, elapsed_s: float, cancel_id: str
-    ) -> None:
+    def include(self, reply: m.CancelledEvents, elapsed_s: float, cancel_id: str) -> None:
         """Extend the period to cover one request of the cancel.
 
         The request was first sent `elapsed_s` ago. All that time counts, because an earlier attempt
@@ -154,49 +133,52 @@ def _check_progress(progress: object) -> None:
         raise InvalidArgument(f"progress must be a function of one number, not {progress!r:.50}")
 
 
-def withdrawal(*, queued: bool, retries: bool, running: bool) -> type[m.Withdraw] | None:
-    """Return the request that cancels one id with these options; None for a plain `Change`."""
-    if running:
-        return m.WithdrawRunning
-    return m.WithdrawRetries if retries else m.Withdraw if queued else None
-
-
-async def count_by_task(send: Send, selection: PendingFilter, partition: int) -> int:
-    """Count one partition's pending jobs of the selected name, page by page."""
-    assert selection.task is not None
-    where = selection.topic, partition, *selection.criteria
+async def count(send: SendEach, topic: str, selector: m.Selector, partitions: Iterable[int]) -> int:
+    """Count the selected events in some partitions."""
     total = 0
-    after = None
-    while True:
-        page: m.CountedByTask = await send(m.CountByTask(0, *where, after, selection.task))
-        total += page.count
-        if (after := page.next) is None:
-            return total
+    places: dict[int, Place | None] = dict.fromkeys(partitions)
+    while places:
+        pages = await send([m.CountEvents(0, topic, i, selector, at) for i, at in places.items()])
+        total += sum(page.count for page in pages)
+        places = {i: page.next for i, page in zip(places, pages, strict=True) if page.next}
+    return total
 
 
-def _cancel_request(
-    task: str | None, *, queued: bool, retries: bool, running: bool
-) -> Callable[..., m.PartitionRequest[Any]]:
-    """Return the constructor of a bulk cancel's requests."""
-    kind = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else None
-    kind = m.WithdrawRunningWhere if running else kind
-    if task is None:
-        return kind or m.CancelWhere
-    return partial(m.CancelByTask, task=task, reach=kind.reach if kind else "pending")
+async def retry_now(
+    send: Send, walk: Walk, topic: str, group: str, ids: Sequence[bytes] | None
+) -> tuple[int, str | None]:
+    """Make a group's waiting retries due, all or those of `ids`.
+
+    Return their number, and the cursor at which `walk` stopped early, if it did.
+    """
+    parts: Sequence[list[bytes] | None] = [None]
+    if ids is not None:
+        parts = [list(part) for part in batched(dict.fromkeys(ids), MAX_RETRY_IDS, strict=False)]
+    total = 0
+
+    async def step(partition: int, position: int | None) -> int | None:
+        nonlocal total
+        following = None
+        for part in parts:
+            page = await send(m.RetryNow(0, topic, partition, group, part, position or 0))
+            total += page.count
+            following = page.next
+        return following
+
+    cursor = await walk(step)
+    return total, cursor
 
 
 async def cancel(
     send: Send,
     walk: Walk,
-    selection: PendingFilter,
+    topic: str,
+    selector: m.Selector,
     *,
-    queued: bool,
-    retries: bool,
     dry_run: bool,
     cancel_id: str,
     period: CancelPeriod,
     now_s: Callable[[], float],
-    running: bool = False,
     progress: Callable[[int], object] | None = None,
 ) -> tuple[int, str | None]:
     """Cancel the selected events, and fill in `period`.
@@ -204,15 +186,14 @@ async def cancel(
     Return the number of events, and the cursor at which `walk` stopped early, if it did.
     """
     _check_progress(progress)
-    kind = _cancel_request(selection.task, queued=queued, retries=retries, running=running)
     first_sent_s: dict[int, float] = {}
     total = 0
 
     async def step(partition: int, after: Any) -> Any:
         nonlocal total
         first_sent_s.setdefault(partition, now_s())
-        where = selection.topic, partition, *selection.criteria
-        page = await send(kind(0, *where, after, MAX_PAGE_ROWS, dry_run, cancel_id))
+        fields = selector, after, MAX_PAGE_ROWS, dry_run, cancel_id
+        page = await send(m.CancelEvents(0, topic, partition, *fields))
         total += page.count
         period.include(page, now_s() - first_sent_s.pop(partition), cancel_id)
         if progress is not None:
@@ -226,7 +207,8 @@ async def cancel(
 async def restore(
     send: Send,
     walk: Walk,
-    selection: PendingFilter,
+    topic: str,
+    selector: m.Selector,
     *,
     kind: Callable[..., m.RestoreCancelled],
     since_ms: int | None,
@@ -247,15 +229,14 @@ async def restore(
     async def run(
         *, with_overdue: bool, is_check: bool = False
     ) -> tuple[RestoreResult, str | None]:
-        fields = since_ms, until_ms, *selection.criteria, with_overdue, dry_run or is_check
+        criteria = selector.start_ms, selector.end_ms, selector.key
+        fields = since_ms, until_ms, *criteria, with_overdue, dry_run or is_check
         tokens = defaultdict[int, bytes](new_token)
         result = RestoreResult()
 
         async def step(partition: int, after: m.ReplayPlace | None) -> Any:
             nonlocal result
-            page = await send(
-                kind(0, selection.topic, partition, *fields, after, tokens[partition])
-            )
+            page = await send(kind(0, topic, partition, *fields, after, tokens[partition]))
             result = _add_page(result, page)
             # The next page needs a new token. Only a retry of this page may repeat it.
             del tokens[partition]

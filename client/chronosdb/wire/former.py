@@ -1,12 +1,103 @@
-"""Translates requests for a node of the previous release."""
+"""Translates between the requests of this release and those of the previous one.
+
+A client sends the former ones to a node of that release, and so does a node to its peers until the
+upgrade is finalized. A node translates them as they arrive, so that no other code knows them.
+"""
+
+from typing import Any, Final, get_args
 
 from chronosdb.wire import messages as m
 
+type _Any = m.Call[Any]
 
-def former_request(request: m.Message) -> m.Message | None:
+#: The requests that `current_request` translates.
+FORMER_REQUESTS: Final[frozenset[type[_Any]]] = frozenset(
+    kind for kind in get_args(m.ClientMessage) if kind.__module__ == m.Change.__module__
+)
+_WITHDRAWALS: Final = {one.reach: one for one in (m.Withdraw, m.WithdrawRetries, m.WithdrawRunning)}
+_BULK_WITHDRAWALS: Final = {
+    one.reach: one for one in (m.WithdrawWhere, m.WithdrawRetriesWhere, m.WithdrawRunningWhere)
+}
+
+
+def current_request(old: Any) -> m.SelectingRequest[Any]:
+    """Return the request that has replaced one of `FORMER_REQUESTS`."""
+    where = old.request, old.topic, old.partition
+    reach: Any = getattr(old, "reach", "pending")
+    user = getattr(old, "user", "")
+    if isinstance(old, m.Change | m.Withdraw):
+        one = m.Selector(old.message_id, old.key, reach=reach)
+        return m.ChangeEvent(*where, one, getattr(old, "due_ms", None), old.partitions, user)
+    task = getattr(old, "task", None)
+    many = m.Selector(None, old.key, None, task, old.start_ms, old.end_ms, reach)
+    after = getattr(old, "after", None)
+    if isinstance(old, m.ListPending | m.ListByTask):
+        return m.ListEvents(*where, many, after, old.limit, old.page_bytes)
+    if isinstance(old, m.CountPending | m.CountByTask):
+        return m.CountEvents(*where, many, after)
+    if isinstance(old, m.CancelWhere):
+        after = after and (False, *after)
+    return m.CancelEvents(*where, many, after, old.limit, old.dry_run, old.cancel_id, user)
+
+
+def former_response(old: m.Message, response: Any) -> Any:
+    """Return the response that a former request expects, given that to its `current_request`."""
+    if isinstance(old, m.CountByTask):
+        return m.CountedByTask(response.request, response.count, response.next)
+    if isinstance(old, m.CancelWhere):
+        counted = response.request, response.count, response.next and response.next[1:]
+        return m.CancelledWhere(*counted, response.now_ms, response.has_id)
+    return response
+
+
+def former_request(new: m.Message) -> _Any | None:
     """Return what the previous release has in place of a request, or None if it has nothing."""
-    match request:
-        case m.PublishJob():
-            where = request.request, request.topic, request.partition
-            return m.Publish(*where, request.batch, request.acks, request.partitions)
-    return None
+    if isinstance(new, m.PublishJob):
+        return m.Publish(new.request, new.topic, new.partition, new.batch, new.acks, new.partitions)
+    if isinstance(new, m.ChangeEvent):
+        return _former_change(new) if new.selector.offset is None else None
+    if not isinstance(new, m.ListEvents | m.CountEvents | m.CancelEvents):
+        return None
+    task = new.selector.task
+    where = new.request, new.topic, new.partition
+    fields = *where, new.selector.start_ms, new.selector.end_ms, new.selector.key
+    if isinstance(new, m.ListEvents):
+        page = *fields, new.after, new.limit, new.page_bytes
+        return m.ListByTask(*page, task) if task else m.ListPending(*page)
+    if isinstance(new, m.CountEvents):
+        return m.CountByTask(*fields, new.after, task) if task else m.CountPending(*fields)
+    return _former_cancel(new, fields)
+
+
+def current_response(response: object) -> object:
+    """Return the response that a request expects, given that to its `former_request`."""
+    if isinstance(response, m.CountedByTask):
+        return m.Counted(response.request, response.count, response.next)
+    if isinstance(response, m.CancelledWhere):
+        counted = response.request, response.count, response.next and (False, *response.next)
+        return m.CancelledEvents(*counted, response.now_ms, response.has_id)
+    return response
+
+
+def _former_change(new: m.ChangeEvent) -> _Any:
+    one = new.selector
+    assert one.message_id is not None
+    named = new.request, new.topic, new.partition, one.message_id
+    if one.reach == "pending":
+        return m.Change(*named, new.due_ms, new.partitions, one.key)
+    return _WITHDRAWALS[one.reach](*named, new.partitions, one.key, *_user(new))
+
+
+def _former_cancel(new: m.CancelEvents, fields: tuple[Any, ...]) -> _Any:
+    many = new.selector
+    after = new.after and new.after[1:] if many.reach == "pending" and not many.task else new.after
+    page: tuple[Any, ...] = *fields, after, new.limit, new.dry_run, new.cancel_id
+    if many.task:
+        page += many.task, many.reach, new.user
+        return m.CancelByTask(*page)
+    return _BULK_WITHDRAWALS.get(many.reach, m.CancelWhere)(*page, *_user(new))
+
+
+def _user(new: m.ChangeEvent | m.CancelEvents) -> tuple[Any, ...]:
+    """Return the last field, which only the requests that stop running attempts have."""
+    return (new.user,) if new.selector.reach == "running" else ()

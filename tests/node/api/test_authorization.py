@@ -12,6 +12,7 @@ from chronosdb.node.api.operation import OPERATIONS
 from chronosdb.node.api.service import Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError
+from chronosdb.wire.former import FORMER_REQUESTS
 from tests.node.api.request_table import (
     REQUESTS,
     SPEC,
@@ -20,7 +21,11 @@ from tests.node.api.request_table import (
 from tests.support.in_process import broker, topic_broker
 from tests.support.raw_client import event
 
-METHODS = {name: one for name, one in OPERATIONS.items() if one.schema not in LEADER_REQUESTS}
+METHODS = {
+    name: one
+    for name, one in OPERATIONS.items()
+    if one.schema not in LEADER_REQUESTS or "done" in one.parameters
+}
 
 
 class Recorder(Policy):
@@ -54,7 +59,9 @@ def test_every_public_session_method_is_a_declared_operation():
 def test_every_client_message_has_an_operation_and_a_row_here():
     messages = set(get_args(m.ClientMessage)) - {m.Hello, m.Ping, m.Pong, m.Closing}
     schemas = {operation.schema for operation in OPERATIONS.values()}
-    assert {one for one in schemas if one.__module__.startswith("chronosdb.wire")} == messages
+    assert {
+        one for one in schemas if one.__module__.startswith("chronosdb.wire")
+    } == messages - FORMER_REQUESTS
     without_response = {m.Credit, m.Idle, m.Buffered, m.HeldLeases, m.Starting}
     without_response |= {m.EndPermits, m.ReplayCredit, m.ReplayEnd, m.StopWaiting}
     assert {type(request) for request, _ in REQUESTS} == messages - without_response
@@ -70,7 +77,7 @@ def test_every_argument_has_a_schema_field_that_validates_it():
 
 def test_the_variants_of_a_request_keep_their_names_in_denials_and_the_audit_log():
     names = {(one.schema, name.removeprefix("submit_")) for name, one in OPERATIONS.items()}
-    variants = m.Publish | m.Replace | m.Withdraw | m.WithdrawWhere | m.CancelByTask
+    variants = m.Publish | m.Replace
     assert {(kind, name) for kind, name in names if issubclass(kind, variants)} == {
         (m.Publish, "publish"),
         (m.PublishInOrder, "in_order"),
@@ -81,13 +88,6 @@ def test_the_variants_of_a_request_keep_their_names_in_denials_and_the_audit_log
         (m.KeepUnstarted, "keep_unstarted"),
         (m.GuardedReplace, "guarded"),
         (m.PublishJob, "job"),
-        (m.Withdraw, "withdraw"),
-        (m.WithdrawRetries, "withdraw_retries"),
-        (m.WithdrawRunning, "stop"),
-        (m.WithdrawWhere, "withdraw_where"),
-        (m.WithdrawRetriesWhere, "withdraw_retries_where"),
-        (m.WithdrawRunningWhere, "stop_where"),
-        (m.CancelByTask, "cancel_by_task"),
     }
 
 

@@ -35,6 +35,14 @@ def session_not_on(nodes, name):
 async def check_event_operations(session, partition):
     """Exercise an empty partition of topic "t", whose max_pending is 3."""
     where = ("t", partition)
+
+    async def get(message_id):
+        return await session.on_leader(m.Get(0, *where, message_id))
+
+    async def change(message_id, due_ms=None):
+        request = m.ChangeEvent(0, *where, m.Selector(message_id), due_ms)
+        return (await session.on_leader(request)).outcome
+
     assert await session.publish(*where, batch("a", "b")) == PublishResult(
         [0, 1], [False, False], [None, None]
     )
@@ -43,7 +51,7 @@ async def check_event_operations(session, partition):
     )
     with pytest.raises(Overloaded, match="max_pending"):
         await session.publish(*where, batch("d"))
-    assert await session.cancel(*where, b"c") == "cancelled"
+    assert await change(b"c") == "cancelled"
     with pytest.raises(Conflict) as conflict:
         await session.publish(*where, batch("a", payload=b"other"))
     assert conflict.value.details["message_id"] == "a"
@@ -52,15 +60,15 @@ async def check_event_operations(session, partition):
     with pytest.raises(NotFound):
         await session.publish(*where, batch("d"), partitions=7)
     with pytest.raises(InvalidArgument):
-        await session.reschedule(*where, b"b", MAX_TIME_MS + 1)
-    assert await session.reschedule(*where, b"b", LATER_MS + 1) == "rescheduled"
-    found = await session.get(*where, b"b")
+        await change(b"b", MAX_TIME_MS + 1)
+    assert await change(b"b", LATER_MS + 1) == "rescheduled"
+    found = await get(b"b")
     assert found.state == "pending"
     assert found.offset == 1
     assert EventBatch(found.batch).due[0] == LATER_MS + 1
-    assert (await session.get(*where, b"c")).state == "cancelled"
-    assert (await session.get(*where, b"d")).state == ""
-    assert await session.cancel(*where, b"d") == "not_found"
+    assert (await get(b"c")).state == "cancelled"
+    assert (await get(b"d")).state == ""
+    assert await change(b"d") == "not_found"
 
 
 async def test_event_operations_on_a_standalone_node(autojump_clock):
@@ -97,10 +105,10 @@ async def test_arguments_are_checked_against_the_protocol_bounds(node):
     for argument, call in {
         "partition": lambda: session.publish("t", -1, batch("a")),
         "acks": lambda: session.publish("t", 0, batch("a"), acks=3),
-        "message_id": lambda: session.get("t", 0, b""),
-        "due_ms": lambda: session.reschedule("t", 0, b"a", -(2**70)),
+        "message_id": lambda: session.on_leader(m.Get(0, "t", 0, b"")),
+        "due_ms": lambda: session.on_leader(m.ChangeEvent(0, "t", 0, m.Selector(b"a"), -(2**70))),
         "name": lambda: session.create_topic("a b", 1, {}),
-        "limit": lambda: session.on_leader(m.ListPending(0, "t", 0, 0, 1, None, None, limit=0)),
+        "limit": lambda: session.on_leader(m.ListEvents(0, "t", 0, m.Selector(), None, limit=0)),
         "request": lambda: session.subscribe(m.Subscribe(0, 1, "t", "g", "odd", "latest", 1)),
     }.items():
         with pytest.raises(InvalidArgument, match=f"invalid {argument}:"):

@@ -1,20 +1,16 @@
-"""Listing a group's running, retrying and failed jobs, and making retries due."""
+"""Listing a group's running, retrying and failed jobs."""
 
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Sequence
-from uuid import UUID
+from collections.abc import AsyncIterator, Iterable
 
 from msgspec.structs import replace
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import GroupEvent, page_events
 from chronosdb.client.runtime.concurrency import PARTITIONS_AT_ONCE
-from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.event import MessageId, check_message_id
-from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.stories import MAX_GROUP_EVENTS
 from chronosdb.wire.statuses import FAILURES
 from chronosdb.wire.text import quoted
@@ -59,31 +55,3 @@ async def group_events(
             for row in zip(events, positions, page.outcomes, strict=True):
                 yield GroupEvent(*row)
             page = None if page.next is None else await cluster.call(request(index, page.next))
-
-
-async def retry_now(
-    cluster: Cluster, topics: Topics, topic: str, group: str, ids: Iterable[MessageId] | None
-) -> int:
-    """Make a group's waiting retries due, all or those of `ids`, and return their number."""
-    if isinstance(ids, str | bytes | UUID):
-        raise TypeError("ids must be a list of ids, not one id")
-    parts: Sequence[list[bytes] | None] = [None]
-    if ids is not None:
-        raw = list(dict.fromkeys(map(check_message_id, ids)))
-        parts = [raw[at : at + MAX_RETRY_IDS] for at in range(0, len(raw), MAX_RETRY_IDS)]
-    total = 0
-
-    async def retry_in(partitions: range) -> None:
-        nonlocal total
-        requests = [m.RetryNow(0, topic, i, group, part, 0) for part in parts for i in partitions]
-        while requests:
-            replies = await cluster.call_each(requests)
-            total += sum(reply.count for reply in replies)
-            requests = [
-                m.RetryNow(0, topic, request.partition, group, None, reply.next)
-                for request, reply in zip(requests, replies, strict=True)
-                if reply.next is not None
-            ]
-
-    await topics.change_all(topic, retry_in)
-    return total

@@ -6,6 +6,7 @@ import anyio
 
 from chronosdb.client.runtime.errors import to_error
 from chronosdb.wire.errors import ProtocolError
+from chronosdb.wire.former import current_response
 from chronosdb.wire.messages import Answer, Failed
 
 
@@ -68,9 +69,11 @@ class ResponseFuture:
             await self._arrived.wait()
         if isinstance(self._response, Failed):
             raise to_error(self._response)
-        if not isinstance(self._response, expected):
-            raise ProtocolError(
-                f"unexpected response from the node: {type(self._response).__name__} instead of"
-                f" {expected.__name__}"
-            )
-        return self._response
+        if isinstance(self._response, expected):
+            return self._response
+        if isinstance(response := current_response(self._response), expected):
+            return response
+        raise ProtocolError(
+            f"unexpected response from the node: {type(self._response).__name__} instead of"
+            f" {expected.__name__}"
+        )

@@ -1,6 +1,6 @@
 """The requests of 0.12.0 that those with a `Selector` have replaced; see `wire/former.py`."""
 
-from typing import Annotated, ClassVar, Literal, TypeAlias
+from typing import Annotated, ClassVar
 
 from msgspec import Meta
 
@@ -8,10 +8,8 @@ from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Key, Millis, PartitionRequest
 from chronosdb.wire.messages.consuming import Label
 from chronosdb.wire.messages.pending import CancelId, Changed, Counted, PageRows, PendingPage, Place
-from chronosdb.wire.messages.selecting import TaskName
-from chronosdb.wire.messages.stories import RawId, WithdrawnWhere, WithdrawPlace
-
-_Reach: TypeAlias = Literal["queued", "retries", "running"]
+from chronosdb.wire.messages.selecting import CancelledEvents, CancelPlace, Reach, TaskName
+from chronosdb.wire.messages.stories import RawId
 
 
 class ListPending(PartitionRequest[PendingPage], frozen=True, array_like=True, tag=24):
@@ -93,7 +91,7 @@ class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336)
     when_busy = "waits"
     effort = 9
     #: The last state from which it takes an event.
-    reach: ClassVar[_Reach] = "queued"
+    reach: ClassVar[Reach] = "queued"
 
     message_id: RawId
     partitions: ChosenOf = 0
@@ -103,7 +101,7 @@ class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336)
 class WithdrawRetries(Withdraw, frozen=True, array_like=True, tag=343):
     """Do what `Withdraw` does, and also stop the event's waiting retries."""
 
-    reach: ClassVar[_Reach] = "retries"
+    reach: ClassVar[Reach] = "retries"
 
 
 class WithdrawRunning(WithdrawRetries, frozen=True, array_like=True, tag=640):
@@ -115,17 +113,17 @@ class WithdrawRunning(WithdrawRetries, frozen=True, array_like=True, tag=640):
     user: Label = ""
 
 
-class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=True, tag=337):
+class WithdrawWhere(PartitionRequest[CancelledEvents], frozen=True, array_like=True, tag=337):
     """Do what `CancelWhere` does, and then withdraw the matching events that have fired."""
 
     when_busy = "follows"
     #: As in `CancelByTask`.
-    reach: ClassVar[str] = "queued"
+    reach: ClassVar[Reach] = "queued"
 
     start_ms: Millis
     end_ms: Millis
     key: Key | None
-    after: WithdrawPlace | None
+    after: CancelPlace | None
     limit: PageRows
     dry_run: bool
     cancel_id: CancelId | None = None
@@ -134,7 +132,7 @@ class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=Tr
 class WithdrawRetriesWhere(WithdrawWhere, frozen=True, array_like=True, tag=344):
     """Do what `WithdrawWhere` does, and also stop the waiting retries of the matching events."""
 
-    reach = "retries"
+    reach: ClassVar[Reach] = "retries"
 
 
 class WithdrawRunningWhere(WithdrawRetriesWhere, frozen=True, array_like=True, tag=641):
@@ -180,7 +178,7 @@ class CountByTask(PartitionRequest[CountedByTask], frozen=True, array_like=True,
     task: TaskName
 
 
-class CancelByTask(PartitionRequest[WithdrawnWhere], frozen=True, array_like=True, tag=873):
+class CancelByTask(PartitionRequest[CancelledEvents], frozen=True, array_like=True, tag=873):
     """Do as `CancelWhere`, or as the `WithdrawWhere` of that `reach`, for the jobs of one name."""
 
     when_busy = "follows"
@@ -188,11 +186,11 @@ class CancelByTask(PartitionRequest[WithdrawnWhere], frozen=True, array_like=Tru
     start_ms: Millis
     end_ms: Millis
     key: Key | None
-    after: WithdrawPlace | None
+    after: CancelPlace | None
     limit: PageRows
     dry_run: bool
     cancel_id: CancelId | None
     task: TaskName
-    reach: Annotated[str, Meta(pattern=r"^(pending|queued|retries|running)\Z")]
+    reach: Reach
     #: As in `WithdrawRunning`.
     user: Label = ""

@@ -28,9 +28,6 @@ MAX_GROUP_EVENTS: Final = 100
 
 RawId: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
 ActiveState: TypeAlias = Literal["running", "retrying"]
-#: Where a `WithdrawWhere` continues: (False, schedule_ts, offset) among the pending events, and then
-#: (True, start, stop) among the positions of the fired ones.
-WithdrawPlace: TypeAlias = tuple[bool, Millis, Count]
 
 
 class WorkerInfo(Struct, frozen=True, array_like=True):
@@ -268,7 +265,7 @@ class CancelledMany(Answer, frozen=True, array_like=True, tag=624):
 
 
 class CancelMany(PartitionRequest[CancelledMany], frozen=True, array_like=True, tag=623):
-    """Cancel several events, each named by an id and a key. With `queued`, do as `Withdraw` does.
+    """Cancel several events, each named by an id and a key. With `queued`, reach that far.
 
     The request is not atomic.
     """
@@ -280,13 +277,3 @@ class CancelMany(PartitionRequest[CancelledMany], frozen=True, array_like=True, 
     events: Annotated[list[tuple[RawId, Key | None]], Meta(min_length=1, max_length=MAX_BATCH_IDS)]
     queued: bool = False
     partitions: ChosenOf = 0
-
-
-class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
-    """The number of events cancelled or withdrawn, and the cursor to continue from (None if done)."""
-
-    count: Count
-    next: WithdrawPlace | None
-    #: As in `CancelledWhere`; None for a page of fired events.
-    now_ms: Millis | None = None
-    has_id: bool = False

@@ -52,7 +52,6 @@ class PublishResult(Struct, frozen=True):
 def serve(router: Router) -> None:
     """Register the handlers that publish and look up events."""
     router.serve(ForwardPublish, _publish)
-    router.serve(m.Get, get)
 
 
 async def _publish(partition: Partition, request: ForwardPublish) -> m.Published:

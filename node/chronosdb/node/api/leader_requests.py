@@ -33,8 +33,9 @@ def on_leader[Q: m.Call[Any]](
     action: Action,
     traffic: Traffic = SCAN,
     *,
-    audited: bool = False,
+    audited: bool | Callable[[Q], bool] = False,
     check: Callable[[Q], None] | None = None,
+    is_long: Callable[[Q], bool] | None = None,
 ) -> Callable[[Handler[Q]], Handler[Any]]:
     """Declare an `operation` that only runs a function on the leader of a request's partition.
 
@@ -43,8 +44,9 @@ def on_leader[Q: m.Call[Any]](
         kind: The request, whose field types define the bounds.
         action: The access that it needs to its topic, or for `CONSUME`, to its group.
         traffic: The limits that apply when it is forwarded.
-        audited: Whether calls go to the audit log.
+        audited: Whether calls go to the audit log, or a function that tells which do.
         check: Raises InvalidArgument for fields that contradict each other.
+        is_long: Tells which requests are forwarded as `SCAN` traffic instead.
     """
     resource = on_its_group if action is Action.CONSUME else on_its_topic
 
@@ -52,7 +54,8 @@ def on_leader[Q: m.Call[Any]](
     async def send(session: BaseSession, request: Any) -> Any:
         if check is not None:
             check(request)
-        return await session._router.call(request, forward=session.forwards)  # noqa: SLF001
+        own = SCAN if is_long is not None and is_long(request) else None
+        return await session._router.call(request, own, forward=session.forwards)  # noqa: SLF001
 
     def register(handler: Handler[Q]) -> Handler[Q]:
         LEADER_REQUESTS[kind] = LeaderRequest(send, handler, traffic)

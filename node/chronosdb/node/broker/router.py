@@ -16,14 +16,16 @@ from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers import former_messages
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.concurrency.fair_slots import FairSlots
 from chronosdb.node.runtime.scheduling.forwarding_hold import ForwardingHold
-from chronosdb.raft import TopicInfo
+from chronosdb.raft import OLDEST_LEVEL, TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded, Timeout
+from chronosdb.wire.former import current_response, former_response
 
 R_co = TypeVar("R_co", bound=m.Message, covariant=True)
 
@@ -126,7 +128,8 @@ class Router:
         self._routes: dict[type, _Route] = {}
         self._slots: dict[tuple[Traffic, str], FairSlots] = {}
         self.serve(m.Publish, self._publish, INTERNAL)
-        self.serve(m.Change, _change)
+        for kind in former_messages.FORMER_REQUESTS:
+            fanout.serve(kind, self._from_former_peer)
 
     def serve[Q: m.Call[Any]](
         self,
@@ -139,14 +142,17 @@ class Router:
 
         `response` is the class of its result, if that is not the one that the request declares.
         """
-        to_publish = kind in _PUBLISHES
-
-        async def from_peer(_peer: str, request: Any) -> m.Message:
-            find = partial(self._topics.partition, *_address(request), to_publish=to_publish)
-            return await handler(await self._topics.lookup(find), request)
-
         self._routes[kind] = _Route(handler, traffic, response or kind.response)
-        self._fanout.serve(kind, from_peer)
+        self._fanout.serve(kind, self._from_peer)
+
+    async def _from_peer(self, _peer: str, request: Any) -> m.Message:
+        kind = type(request)
+        find = partial(self._topics.partition, *_address(request), to_publish=kind in _PUBLISHES)
+        return await self._routes[kind].handler(await self._topics.lookup(find), request)
+
+    async def _from_former_peer(self, peer: str, request: m.Message) -> m.Message:
+        response = await self._from_peer(peer, former_messages.current_request(request))
+        return cast("m.Message", former_response(request, response))
 
     async def call[R: m.Message](
         self, request: Routable[R], traffic: Traffic | None = None, *, forward: bool = True
@@ -173,6 +179,10 @@ class Router:
     async def forward[R: m.Message](self, request: Routable[R], traffic: Traffic) -> R:
         """Send a request to the other node that leads its partition. Raises ChronosError."""
         message = cast("m.Message", request)
+        if message.level > max(OLDEST_LEVEL, self._metadata.view.feature_level) and (
+            former := former_messages.former_request(message)
+        ):
+            return cast("R", current_response(await self.forward(cast("Any", former), traffic)))
         require_level(self._metadata.view, message.level, message.feature)
         leader = self._remote_leader(request.topic, request.partition)
         route = self._routes.get(type(request))
@@ -279,7 +289,9 @@ class Router:
         Raises:
             ChronosError: the change may or may not have been applied.
         """
-        request = m.Change(f.NO_REQUEST, topic, index, message_id, due_ms, partitions)
+        request = m.ChangeEvent(
+            f.NO_REQUEST, topic, index, m.Selector(message_id), due_ms, partitions
+        )
         return cast("Change", (await self.call(request, INTERNAL)).outcome)
 
     def _remote_leader(self, topic: str, index: int) -> str:
@@ -294,11 +306,6 @@ class Router:
         # Skip the publish limits: a dead letter has more headers than the original event.
         await self.published(partition, EventBatch(request.batch))
         return m.Published(f.NO_REQUEST, 0)
-
-
-async def _change(partition: Partition, request: m.Change) -> m.Changed:
-    submit = partial(partition.change, request.message_id, request.due_ms, key=request.key)
-    return m.Changed(f.NO_REQUEST, await await_callback_in_time(submit))
 
 
 def _address(request: Routable[Any]) -> tuple[str, int, int]:

@@ -1,10 +1,10 @@
 """Selects the fired events that a bulk withdrawal is about: by the key index, or by a scan."""
 
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from chronosdb.node.fired import id_history
 from chronosdb.node.partition import pending
@@ -13,14 +13,13 @@ from chronosdb.node.partition.reading.key_search import FOUND_MAX
 from chronosdb.node.partition.stored.carry import Bools
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.sched import RunSet
+from chronosdb.wire.messages import Selector
 
 #: Finding where an event fired costs about as much as scanning this many.
 _EVENTS_PER_LOOKUP: Final = 64
 
 
-async def by_scan(
-    leader: Partition, wanted: pending.Range, start: int, stop: int
-) -> tuple[RunSet, int]:
+async def by_scan(leader: Partition, wanted: Selector, start: int, stop: int) -> tuple[RunSet, int]:
     """Return the wanted positions of a range, and where the scan has stopped."""
     positions = RunSet()
     stop = id_history.unsettled_end(leader, start, stop)
@@ -34,7 +33,7 @@ async def by_scan(
 
 
 async def by_key(
-    leader: Partition, wanted: pending.Range, start: int, stop: int, limit: int
+    leader: Partition, wanted: Selector, start: int, stop: int, limit: int
 ) -> RunSet | None:
     """Return all wanted positions of a range. None: a scan is cheaper, or they may exceed `limit`."""
     limit = min(limit, (stop - start) // _EVENTS_PER_LOOKUP)
@@ -72,6 +71,6 @@ async def _fired_offsets(leader: Partition, key: bytes, limit: int) -> list[int]
     return [offset for offset, is_own in zip(stored, has_key, strict=True) if is_own]
 
 
-def _is_wanted(leader: Partition, due: Due, wanted: pending.Range) -> Bools:
+def _is_wanted(leader: Partition, due: Due, wanted: Selector) -> Bools:
     is_hidden = leader.history().state.hidden.offsets.mask(due.offsets)
     return (due.due_ms >= wanted.start_ms) & (due.due_ms < wanted.end_ms) & ~is_hidden

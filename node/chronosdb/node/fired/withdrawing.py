@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby, starmap
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 import trio
@@ -32,8 +32,6 @@ from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.routing import Outcome, is_named_by
-
-_Where: TypeAlias = m.WithdrawWhere | m.CancelByTask
 
 #: The positions that one request examines, times the number of groups: this bounds its record.
 _PAGE_POSITIONS: Final = 8192
@@ -125,24 +123,30 @@ class Withdrawer:
             address = leader.id.topic, saved.loans.parent, leader.ancestry.partitions
             await self._broker.router.call(kind(*address, name, memoryview(encode_runs(runs))))
 
-    async def withdraw_one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
-        """Cancel an id's events, or withdraw them from the groups that have not started them."""
-        message_id = request.message_id
-        retries = isinstance(request, m.WithdrawRetries)
-        user = request.user if isinstance(request, m.WithdrawRunning) else None
-        cancel = partial(leader.change, message_id, None, key=request.key)
-        outcome: Outcome = await await_callback_in_time(cancel)
-        [newest] = await leader.read(leader.newest, [message_id])
+    async def withdraw_named(
+        self, leader: Partition, request: m.ChangeEvent, outcome: Outcome
+    ) -> Outcome:
+        """Withdraw the fired events that a cancel names, given its `outcome` among pending ones."""
+        selector = request.selector
+        message_id = selector.message_id
+        assert message_id is not None
+        retries = selector.reaches_retries
+        user = _stopping_user(request)
+        newest = selector.offset
         if newest is None:
-            return m.Changed(NO_REQUEST, outcome)
+            [newest] = await leader.read(leader.newest, [message_id])
+        if newest is None:
+            return outcome
         if outcome == "already_fired" and leader.may_show(newest):
-            outcome = await self.withdraw_at(leader, newest, retries=retries, user=user)
+            outcome = await self._withdraw_at(leader, newest, retries=retries, user=user)
+        if selector.offset is not None:
+            return outcome
         [events] = await self._others(leader, [(message_id, newest)], with_expired=user is not None)
-        positions = [one.position for one in events if is_named_by(one.key, request.key)]
+        positions = [one.position for one in events if is_named_by(one.key, selector.key)]
         for own in _nearby(leader, positions):
             plan = await self._withdraw(leader, own, {}, retries=retries, stopped_by=user)
             outcome = _combined(outcome, _outcome(leader, own, plan))
-        return m.Changed(NO_REQUEST, outcome)
+        return outcome
 
     async def earlier(
         self, leader: Partition, newest: list[int], *, with_expired: bool = False
@@ -180,7 +184,7 @@ class Withdrawer:
                 return True
         return False
 
-    async def withdraw_at(
+    async def _withdraw_at(
         self, leader: Partition, offset: int, *, retries: bool, user: str | None
     ) -> Outcome:
         """Withdraw one fired event. With the name of a `user`, also stop its running attempts."""
@@ -193,7 +197,7 @@ class Withdrawer:
         return _outcome(leader, own, plan)
 
     async def cancel_many(self, leader: Partition, request: m.CancelMany) -> m.CancelledMany:
-        """Cancel several ids' events, or do as `withdraw_one` does, with few records and searches."""
+        """Cancel several ids' events, and withdraw the queued ones, with few records and searches."""
         names = request.events
         outcomes: list[Outcome] = []
         for at in range(0, len(names), _RECORD_IDS):
@@ -202,10 +206,10 @@ class Withdrawer:
             if len(names) > _FEW_IDS:
                 await leader.give_way()
             step = slice(at, at + _STEP_FIRED_IDS)
-            outcomes[step] = await self._withdraw_named(leader, names[step], outcomes[step])
+            outcomes[step] = await self._withdraw_queued(leader, names[step], outcomes[step])
         return m.CancelledMany(NO_REQUEST, list(outcomes))
 
-    async def _withdraw_named(
+    async def _withdraw_queued(
         self,
         leader: Partition,
         names: Sequence[tuple[bytes, bytes | None]],
@@ -298,12 +302,11 @@ class Withdrawer:
                     found.add(position, position + 1)
         return found
 
-    async def withdraw_where(self, leader: Partition, request: _Where) -> m.WithdrawnWhere:
+    async def cancel_where(self, leader: Partition, request: m.CancelEvents) -> m.CancelledEvents:
         """Cancel or withdraw a page of the events in a range of due times."""
-        task = request.task if isinstance(request, m.CancelByTask) else None
-        wanted = pending.Range(request.start_ms, request.end_ms, request.key, task)
-        if request.after is None or not request.after[0] or request.reach == "pending":
-            return await self._cancel_pending(leader, request, wanted)
+        wanted = request.selector
+        if request.after is None or not request.after[0] or wanted.reach == "pending":
+            return await self._cancel_pending(leader, request)
         # The pending events came first, so one that fires meanwhile is found here.
         start = id_history.first_unsettled(leader, request.after[1])
         end = min(request.after[2], leader.end_position)
@@ -322,13 +325,13 @@ class Withdrawer:
             stop = progress.position  # The caller gets the count, and then the error.
         stop = id_history.first_unsettled(leader, stop)
         following = (True, stop, end) if stop < end else None
-        return m.WithdrawnWhere(NO_REQUEST, progress.count, following)
+        return m.CancelledEvents(NO_REQUEST, progress.count, following)
 
     async def _take_steps(
-        self, leader: Partition, request: _Where, positions: RunSet, progress: _Progress
+        self, leader: Partition, request: m.CancelEvents, positions: RunSet, progress: _Progress
     ) -> None:
         """Withdraw positions in steps of heavy work, with as few commits as their cost allows."""
-        retries = request.reach in {"retries", "running"}
+        retries = request.selector.reaches_retries
         user = _stopping_user(request)
         withdraw = partial(
             self._withdraw,
@@ -387,8 +390,9 @@ class Withdrawer:
             progress.position, _ = next(iter(following))
 
     async def _cancel_pending(
-        self, leader: Partition, request: _Where, wanted: pending.Range
-    ) -> m.WithdrawnWhere:
+        self, leader: Partition, request: m.CancelEvents
+    ) -> m.CancelledEvents:
+        wanted = request.selector
         after = request.after and request.after[1:]
         count, place, has_id = await pending.cancel(
             leader,
@@ -398,10 +402,10 @@ class Withdrawer:
             dry_run=request.dry_run,
             cancel_id=request.cancel_id,
         )
-        if leader.events.lacks_key(wanted.key) or (place is None and request.reach == "pending"):
-            return m.WithdrawnWhere(NO_REQUEST, count, None, leader.now_ms, has_id)
+        if leader.events.lacks_key(wanted.key) or (place is None and wanted.reach == "pending"):
+            return m.CancelledEvents(NO_REQUEST, count, None, leader.now_ms, has_id)
         following = (True, 0, leader.end_position) if place is None else (False, *place)
-        return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms, has_id)
+        return m.CancelledEvents(NO_REQUEST, count, following, leader.now_ms, has_id)
 
     async def _withdraw(
         self,
@@ -505,11 +509,9 @@ def kafka_groups(broker: Broker, leader: Partition) -> set[str]:
     return {one.group for one in broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}
 
 
-def _stopping_user(request: _Where) -> str | None:
+def _stopping_user(request: m.ChangeEvent | m.CancelEvents) -> str | None:
     """Return who has asked for it, if a request also stops running attempts."""
-    if isinstance(request, m.WithdrawRunningWhere | m.CancelByTask) and request.reach == "running":
-        return request.user
-    return None
+    return request.user if request.selector.reach == "running" else None
 
 
 def _own(name: str, positions: RunSet, successors: Mapping[str, int]) -> RunSet:

@@ -25,7 +25,7 @@ from chronosdb.node.partition.writing.changes import CancelManyProposal
 from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.wal import ViewsCorrupt
-from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
+from chronosdb.wire.messages import Selector
 from chronosdb.wire.tasks import task_of
 
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
@@ -40,21 +40,6 @@ _PAGE_STEPS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
-    """A filter for pending events: due in [start_ms, end_ms), optionally of one key and name."""
-
-    start_ms: int
-    end_ms: int
-    key: bytes | None = None
-    task: str | None = None
-
-    @property
-    def is_unbounded(self) -> bool:
-        """Whether it includes every due time."""
-        return self.start_ms <= MIN_TIME_MS and self.end_ms > MAX_TIME_MS
-
-
-@dataclass(frozen=True, slots=True)
 class Page:
     """Pending events in (schedule_ts, offset) order, and the next page's cursor (None: no more)."""
 
@@ -63,7 +48,7 @@ class Page:
 
 
 async def page(
-    partition: Partition, wanted: Range, after: tuple[int, int] | None, limit: int
+    partition: Partition, wanted: Selector, after: tuple[int, int] | None, limit: int
 ) -> Page:
     """Return up to `limit` pending events after the (schedule_ts, offset) pair `after`.
 
@@ -96,7 +81,7 @@ async def page(
 
 
 async def _page_by_name(
-    partition: Partition, scan: _Scan | _KeyScan, wanted: Range, limit: int
+    partition: Partition, scan: _Scan | _KeyScan, wanted: Selector, limit: int
 ) -> Page:
     found: list[Due] = []
     size = 0
@@ -116,7 +101,7 @@ async def _page_by_name(
     return Page(joined(found), None)
 
 
-async def count(partition: Partition, wanted: Range) -> int:
+async def count(partition: Partition, wanted: Selector) -> int:
     """Count the pending events that match a filter without a name."""
     assert wanted.task is None
     if partition.events.lacks_key(wanted.key):
@@ -132,7 +117,7 @@ async def count(partition: Partition, wanted: Range) -> int:
     return await _count_scanned(partition, scan, wanted.key)
 
 
-async def _count_by_minutes(partition: Partition, wanted: Range) -> int | None:
+async def _count_by_minutes(partition: Partition, wanted: Selector) -> int | None:
     """Take the whole minutes of a range from the counters, and scan only its two ends.
 
     Return None if the range has no whole minute, or a checkpoint has overtaken the read.
@@ -191,7 +176,7 @@ class Cancelled(NamedTuple):
 
 async def cancel(
     partition: Partition,
-    wanted: Range,
+    wanted: Selector,
     after: tuple[int, int] | None,
     limit: int,
     *,
@@ -220,7 +205,7 @@ async def cancel(
     return Cancelled(count, found.next, has_id)
 
 
-async def _repeats_key(partition: Partition, wanted: Range) -> bool:
+async def _repeats_key(partition: Partition, wanted: Selector) -> bool:
     """Tell whether a filter covers all of a key's events, and some may be cancelled already.
 
     The cancel must then be recorded for those too, so that undoing the earlier one skips them.
@@ -273,7 +258,7 @@ class _KeyScan:
 
     @classmethod
     async def of(
-        cls, partition: Partition, wanted: Range, after: tuple[int, int] | None, step: int
+        cls, partition: Partition, wanted: Selector, after: tuple[int, int] | None, step: int
     ) -> _KeyScan | None:
         """Search the index. Return None if it cannot help, so that the timers must be scanned."""
         found = None if wanted.key is None else await partition.events.with_key(wanted.key)
@@ -320,7 +305,7 @@ async def _with_key(partition: Partition, due: Due, key: bytes | None) -> Due:
     return due if key is None else due.where(await has_key(partition, due.offsets, key))
 
 
-async def matches(partition: Partition, offsets: Int64s, wanted: Range) -> Bools:
+async def matches(partition: Partition, offsets: Int64s, wanted: Selector) -> Bools:
     """Tell for each of the events at `offsets` whether it has the wanted key and name, if any."""
     if wanted.key is None:
         mask = np.ones(len(offsets), dtype=np.bool_)

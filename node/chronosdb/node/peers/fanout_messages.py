@@ -28,6 +28,7 @@ from chronosdb.node.peers.split_messages import (
     SurveySplit,
 )
 from chronosdb.node.peers.stateless_messages import (
+    RescheduleEvents,
     StatelessRequest,
     StatelessResponse,
 )
@@ -563,6 +564,7 @@ _ROUTED: Final = (
     ForwardTransact,
     RelayEffects,
     RetryLetters,
+    RescheduleEvents,
     RescheduleWhere,
     RescheduleByTask,
     ReadResults,

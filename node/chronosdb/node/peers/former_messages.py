@@ -1,10 +1,11 @@
-"""The peer messages of 0.12.0 that those with a `Selector` have replaced."""
+"""The peer messages of 0.12.0 that those with a `Selector` have replaced; see `wire/former.py`."""
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from msgspec import Meta
 
-from chronosdb.node.peers.stateless_messages import RescheduledWhere
+from chronosdb.node.peers.stateless_messages import RescheduledWhere, RescheduleEvents
+from chronosdb.wire import former
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.limits import MAX_TIME_MS
@@ -53,3 +54,42 @@ class RescheduleByTask(RescheduleWhere, frozen=True, array_like=True, tag=874):
     """Do as `RescheduleWhere`, for the jobs of one name."""
 
     task: TaskName
+
+
+#: The requests that `current_request` translates.
+FORMER_REQUESTS: Final[tuple[type[m.Message], ...]] = (
+    *former.FORMER_REQUESTS,
+    ChangeAt,
+    RescheduleWhere,
+    RescheduleByTask,
+)
+
+
+def current_request(old: m.Message) -> m.Call[Any]:
+    """Return the request that has replaced one of `FORMER_REQUESTS`."""
+    if isinstance(old, RescheduleWhere):
+        many = m.Selector(None, old.key, None, getattr(old, "task", None), old.start_ms, old.end_ms)
+        return RescheduleEvents(old.topic, old.partition, many, old.after, old.limit, old.due_ms)
+    if not isinstance(old, ChangeAt):
+        return former.current_request(old)
+    reach: Any = {"change": "pending", "retry": "retries"}.get(old.action, old.action)
+    one = m.Selector(old.message_id, old.key, old.offset, reach=reach)
+    due_ms = NOW if old.action == "retry" else old.due_ms
+    return m.ChangeEvent(0, old.topic, old.partition, one, due_ms, 0, old.user, old.group)
+
+
+def former_request(new: m.Message) -> m.Call[Any] | None:
+    """Return what a peer of the previous release has in place of a request, or None."""
+    if isinstance(new, RescheduleEvents):
+        many = new.selector
+        fields = new.topic, new.partition, many.start_ms, many.end_ms, many.key
+        page = *fields, new.after, new.limit, new.due_ms
+        return RescheduleByTask(*page, many.task) if many.task else RescheduleWhere(*page)
+    if not isinstance(new, m.ChangeEvent) or (one := new.selector).offset is None:
+        return former.former_request(new)
+    assert one.message_id is not None
+    action: ChangeAction = (
+        "retry" if new.group else "change" if one.reach == "pending" else one.reach
+    )
+    named = new.topic, new.partition, one.offset, one.message_id
+    return ChangeAt(*named, action, new.due_ms, one.key, new.group, new.user)

@@ -5,9 +5,9 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 from msgspec import Meta, field
 
 from chronosdb.wire import messages as m
-from chronosdb.wire.limits import MAX_DELAY_MS
+from chronosdb.wire.limits import MAX_DELAY_MS, MAX_TIME_MS
 from chronosdb.wire.messages.base import Count, Message, Millis, Name, PartitionId, Reason
-from chronosdb.wire.messages.pending import Place
+from chronosdb.wire.messages.pending import PageRows, Place
 
 MAX_PULL_EVENTS: Final = 1000
 MAX_WAIT_MS: Final = 60_000
@@ -158,6 +158,20 @@ class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):
     count: Count
     skipped: Count
     next: Place | None
+
+
+class RescheduleEvents(m.Call[RescheduledWhere], frozen=True, array_like=True, tag=72):
+    """Move up to `limit` pending events to `due_ms`."""
+
+    level = 10
+    needs_finalized = False
+
+    topic: Name
+    partition: PartitionId
+    selector: m.Selector
+    after: Place | None
+    limit: PageRows
+    due_ms: Annotated[int, Meta(ge=-MAX_TIME_MS, le=MAX_TIME_MS)]
 
 
 class ReplayPage(Message, frozen=True, array_like=True, tag=246):

@@ -18,8 +18,13 @@ from chronosdb.node.api.operations.leaders import (
     TallyTasks,
 )
 from chronosdb.node.groups.kafka.values import Caller, Join
-from chronosdb.node.peers.former_messages import ChangeAt, RescheduleByTask, RescheduleWhere
-from chronosdb.node.peers.stateless_messages import ExtendLeases, Pull, SettleLeases, WatchLeases
+from chronosdb.node.peers.stateless_messages import (
+    ExtendLeases,
+    Pull,
+    RescheduleEvents,
+    SettleLeases,
+    WatchLeases,
+)
 from chronosdb.node.peers.task_messages import WatchEnd
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument
@@ -37,19 +42,12 @@ CALLS = {
     "replace": ("publish topic, change topic", (m.Replace(0, "t", 0, BATCH, bytes(16)),)),
     "debounce": ("publish topic, change topic", (m.Debounce(0, "t", 0, BATCH, bytes(16)),)),
     "keep_pending": ("publish topic", (m.KeepPending(0, "t", 0, BATCH, bytes(16)),)),
-    "get": ("read topic", ("t", 0, b"a")),
-    "cancel": ("change topic", ("t", 0, b"a")),
-    "reschedule": ("change topic", ("t", 0, b"a", 1)),
-    "reschedule_where": ("change topic", (RescheduleWhere("t", 0, 0, 1, None, None, 1, 1),)),
-    "reschedule_by_task": (
-        "change topic",
-        (RescheduleByTask("t", 0, 0, 1, None, None, 1, 1, "a"),),
-    ),
+    "get": ("read topic", (m.Get(0, "t", 0, b"a"),)),
+    "reschedule_where": ("change topic", (RescheduleEvents("t", 0, m.Selector(), None, 1, 1),)),
     "read_results": ("read topic", (ReadResults("t", 0, []),)),
     "find_failures": ("read topic", (FindFailures("t", 0, 0, 1, False),)),
     "rerun": ("publish topic", (RerunJob("t", 0, 0, b"a", None),)),
     "tally_tasks": ("read topic", (TallyTasks("t", 0, 0, 1, False),)),
-    "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
     "count_partitions": ("describe topic", ("t",)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
     "settle_leases": ("consume group", (SettleLeases("t", "g", 0, [], "ack", None, ""),)),

@@ -139,6 +139,6 @@ async def cancel_elsewhere(
             found = await router.call(m.Get(NO_REQUEST, topic, index, batch.message_id(i)))
             if not found.state or EventBatch(found.batch).key(0) != key:
                 return
-        await router.call(m.Change(NO_REQUEST, topic, index, batch.message_id(i), None))
+        await router.call(m.ChangeEvent(NO_REQUEST, topic, index, m.Selector(batch.message_id(i))))
 
     await run_each(work, cancel, _CONCURRENT_CANCELS)

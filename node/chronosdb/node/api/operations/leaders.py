@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.leader_requests import LEADER_REQUESTS
-from chronosdb.node.api.operations import pending, stories  # noqa: F401 - they declare requests
+from chronosdb.node.api.operations import changes, pending, stories  # noqa: F401 - for their routes
 from chronosdb.node.broker.router import Routable
 from chronosdb.node.peers.fanout_messages import ListLastLetters
-from chronosdb.node.peers.former_messages import ChangeAt, RescheduleByTask, RescheduleWhere
+from chronosdb.node.peers.stateless_messages import RescheduleEvents
 from chronosdb.node.peers.task_messages import (
     MAX_RESULTS,
     MAX_TALLY_EVENTS,
@@ -26,13 +26,11 @@ from chronosdb.wire.limits import MAX_LABEL_CHARS
 __all__ = [
     "MAX_RESULTS",
     "MAX_TALLY_EVENTS",
-    "ChangeAt",
     "FindFailures",
     "LeaderOperations",
     "ListLastLetters",
     "ReadResults",
-    "RescheduleByTask",
-    "RescheduleWhere",
+    "RescheduleEvents",
     "Tallies",
     "Tally",
     "TallyTasks",

@@ -11,8 +11,7 @@ from chronosdb.node.partition.pending import Page
 from chronosdb.node.partition.stored.page import fitting
 from chronosdb.node.partition.writing.changes import ChangeFoundProposal, Fields, Hint
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.former_messages import RescheduleByTask, RescheduleWhere
-from chronosdb.node.peers.stateless_messages import RescheduledWhere
+from chronosdb.node.peers.stateless_messages import RescheduledWhere, RescheduleEvents
 from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.wire import BatchBuilder, EventBatch
 from chronosdb.wire import messages as m
@@ -25,41 +24,23 @@ _PAGE_BYTES: Final = 4 * 1024 * 1024
 _STEP_MOVES: Final = 512
 
 
-@on_leader("list_by_task", m.ListByTask, Action.READ)
-@on_leader("list_pending", m.ListPending, Action.READ)
-async def _list(
-    _: Backend, leader: Partition, request: m.ListPending | m.ListByTask
-) -> m.PendingPage:
+def _check_selector(request: m.ListEvents | m.CountEvents | RescheduleEvents) -> None:
+    request.selector.check_many()
+
+
+@on_leader("list_pending", m.ListEvents, Action.READ, check=_check_selector)
+async def _list(_: Backend, leader: Partition, request: m.ListEvents) -> m.PendingPage:
     return await _read_page(
         leader, await _select(leader, request, request.page_bytes), request.page_bytes
     )
 
 
-@on_leader("count_pending", m.CountPending, Action.READ)
-async def _count(_: Backend, leader: Partition, request: m.CountPending) -> m.Counted:
-    wanted = pending.Range(request.start_ms, request.end_ms, request.key)
-    return m.Counted(NO_REQUEST, await pending.count(leader, wanted))
-
-
-@on_leader("count_by_task", m.CountByTask, Action.READ)
-async def _count_by_task(_: Backend, leader: Partition, request: m.CountByTask) -> m.CountedByTask:
-    wanted = pending.Range(request.start_ms, request.end_ms, request.key, request.task)
-    page = await pending.page(leader, wanted, request.after, MAX_PAGE_ROWS)
-    return m.CountedByTask(NO_REQUEST, page.rows.size, page.next)
-
-
-@on_leader("cancel_where", m.CancelWhere, Action.CHANGE, audited=True)
-async def _cancel(_: Backend, leader: Partition, request: m.CancelWhere) -> m.CancelledWhere:
-    wanted = pending.Range(request.start_ms, request.end_ms, request.key)
-    done = await pending.cancel(
-        leader,
-        wanted,
-        request.after,
-        request.limit,
-        dry_run=request.dry_run,
-        cancel_id=request.cancel_id,
-    )
-    return m.CancelledWhere(NO_REQUEST, done.events, done.next, leader.now_ms, done.has_id)
+@on_leader("count_pending", m.CountEvents, Action.READ, check=_check_selector)
+async def _count(_: Backend, leader: Partition, request: m.CountEvents) -> m.Counted:
+    if request.selector.task is None:
+        return m.Counted(NO_REQUEST, await pending.count(leader, request.selector))
+    page = await pending.page(leader, request.selector, request.after, MAX_PAGE_ROWS)
+    return m.Counted(NO_REQUEST, page.rows.size, page.next)
 
 
 def _check_period(request: m.RestoreCancelled) -> None:
@@ -79,9 +60,8 @@ async def _restore(backend: Backend, leader: Partition, request: m.RestoreCancel
     return await backend.restorer.restore(leader, request)
 
 
-@on_leader("reschedule_by_task", RescheduleByTask, Action.CHANGE, audited=True)
-@on_leader("reschedule_where", RescheduleWhere, Action.CHANGE, audited=True)
-async def _reschedule(_: Backend, leader: Partition, request: RescheduleWhere) -> RescheduledWhere:
+@on_leader("reschedule_where", RescheduleEvents, Action.CHANGE, audited=True, check=_check_selector)
+async def _reschedule(_: Backend, leader: Partition, request: RescheduleEvents) -> RescheduledWhere:
     """Move a page's events, skipping those whose expiry or topic does not allow the new time."""
     page = await _read_page(leader, await _select(leader, request, 0), 0)
     if not page.batch:
@@ -107,12 +87,11 @@ async def _move(leader: Partition, events: list[Hint], due_ms: int) -> tuple[lis
 
 
 async def _select(
-    leader: Partition, request: m.ListPending | m.ListByTask | RescheduleWhere, page_bytes: int
+    leader: Partition, request: m.ListEvents | RescheduleEvents, page_bytes: int
 ) -> Page:
-    task = request.task if isinstance(request, m.ListByTask | RescheduleByTask) else None
-    wanted = pending.Range(request.start_ms, request.end_ms, request.key, task)
+    wanted = request.selector
     limit = request.limit
-    if request.key or task:  # Comparing them reads the events, so take only those that fit.
+    if wanted.key or wanted.task:  # Comparing them reads the events, so take only those that fit.
         limit = min(limit, 1 + _page_size(page_bytes) // leader.events.event_bytes)
     return await pending.page(leader, wanted, request.after, limit)
 

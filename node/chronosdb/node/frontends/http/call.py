@@ -2,11 +2,13 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 import trio
 
 from chronosdb.common.bulk import FEW_PARTITIONS, may_hold
+from chronosdb.common.id_walk import IdWalk
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.service import Service, Session
 from chronosdb.node.runtime.clocks.backoff import Backoff
@@ -14,7 +16,9 @@ from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.life_cycle import FAILOVER_WAIT_S
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
+from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
+from chronosdb.wire.event import check_message_id
 
 #: After this time, listings and bulk changes return a partial result.
 _WORK_S: Final = FAILOVER_WAIT_S
@@ -126,6 +130,26 @@ class Call:
                         f"the partition count of topic {topic!r} has just changed; try again"
                     ) from None
             backoff = await _pause(backoff)
+
+    async def on_leaders(self, requests: Sequence[m.PartitionRequest[Any]]) -> list[Any]:
+        """Run idempotent requests on their partitions' leaders, and return the responses in order."""
+        return await each(
+            range(len(requests)), lambda i: self.retry(self.session.on_leader, requests[i])
+        )
+
+    async def walk_id[T](
+        self,
+        action: Action,
+        topic: str,
+        named: tuple[str, bytes | None],
+        run: Callable[[IdWalk], Awaitable[T]],
+    ) -> T:
+        """Call `run` with the walk for an id and a key; see `routed`."""
+        raw_id = check_message_id(named[0])
+        read = Permission(Action.READ, Resource(Kind.TOPIC, topic))
+        may_read = action is Action.READ or self.session.policy.allows(self.session.principal, read)
+        walk = partial(IdWalk, self.on_leaders, topic, raw_id, named[1], may_read=may_read)
+        return await self.routed(action, topic, lambda partitions: run(walk(len(partitions))))
 
     async def retry[**P, T](
         self, operation: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs

@@ -1,13 +1,11 @@
 """Endpoints that get, cancel and reschedule an event by its id; see `chronosdb.wire.routing`."""
 
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final
 
-from chronosdb.common import bulk
-from chronosdb.node.api.access import Action, Kind, Permission, Resource
-from chronosdb.node.api.operations.leaders import ChangeAt
-from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.common.id_walk import IdWalk
+from chronosdb.node.api.access import Action
+from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     Duration,
@@ -26,9 +24,9 @@ from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
-from chronosdb.wire.event import check_message_id
 from chronosdb.wire.messages.base import Count, PartitionId
-from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
+from chronosdb.wire.messages.selecting import Reach, reach_of
+from chronosdb.wire.routing import Outcome
 from chronosdb.wire.text import quoted
 
 routes: Final = Routes("Events")
@@ -36,9 +34,6 @@ routes: Final = Routes("Events")
 _EVENT: Final = "/topics/{topic}/events/{message_id:path}"
 #: URL parsers and proxies rewrite paths that hold "//" or "..", but leave a query alone.
 _EVENT_BY_QUERY: Final = "/topics/{topic}/event"
-
-#: Changes an event, given its topic, partition and id, and its key by name.
-_Change: TypeAlias = Callable[..., Awaitable[Outcome]]
 
 
 class Lookup(Keyed):
@@ -110,23 +105,10 @@ async def cancel_event(
     call: Call, topic: Name, message_id: MessageId, query: Cancellation
 ) -> Changed:
     """Cancel a pending event, or withdraw a `queued` one. The status is 409 if it is too late."""
-    kind = bulk.withdrawal(queued=query.queued, retries=query.retries, running=query.running)
-
-    async def withdraw(*event: Any, **options: Any) -> Outcome:
-        assert kind is not None
-        return cast("Outcome", (await call.session.on_leader(kind(0, *event, **options))).outcome)
-
-    cancel = withdraw if kind else call.session.cancel
-    if place := place_of(query.partition, query.offset):
-        raw_id = check_message_id(message_id)
-        request = ChangeAt(
-            topic, *place, raw_id, kind.reach if kind else "change", key=query.raw_key()
-        )
-        outcome = await _change_at(call, request)
-    else:
-        outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
+    reach = reach_of(queued=query.queued, retries=query.retries, running=query.running)
+    outcome = await _change(call, topic, message_id, query, reach=reach)
     if outcome == "already_fired":
-        too_late = "ended" if query.running else "been started" if kind else "fired"
+        too_late = "ended" if query.running else "fired" if reach == "pending" else "been started"
         raise _too_late(message_id, f"has already {too_late}", outcome)
     return Changed(message_id, outcome)
 
@@ -137,14 +119,7 @@ async def reschedule_event(
 ) -> Changed:
     """Change a pending event's due time. The status is 409 if it has fired or was cancelled."""
     due = new_due_ms(body.at, body.after, call.now_ms())
-    due = NOW if due is None else due
-    move = partial(call.session.reschedule, due_ms=due)
-    if place := place_of(query.partition, query.offset):
-        raw_id = check_message_id(message_id)
-        request = ChangeAt(topic, *place, raw_id, "change", due, query.raw_key())
-        outcome = await _change_at(call, request)
-    else:
-        outcome = await _change(call, topic, message_id, query.raw_key(), move)
+    outcome = await _change(call, topic, message_id, query, due_ms=NOW if due is None else due)
     if outcome != "rescheduled":
         reason = "was cancelled" if outcome == "cancelled" else "has already fired"
         raise _too_late(message_id, reason, outcome)
@@ -182,10 +157,9 @@ async def find_one(
     call: Call, topic: str, message_id: str, key: bytes | None
 ) -> tuple[int, int, m.GetReply]:
     """Return an event's partition, the topic's partition count, and the event. Raises NotFound."""
-    find = partial(_find, call, topic, message_id, key)
-    if not (found := await call.routed(Action.READ, topic, find)):
+    if not (found := await call.walk_id(Action.READ, topic, (message_id, key), IdWalk.find)):
         raise _unknown(topic, message_id)
-    return found[0][0], call.partition_count, found[0][1]
+    return found[0], call.partition_count, found[1]
 
 
 def reply_fields(
@@ -202,50 +176,23 @@ def reply_fields(
     }
 
 
-async def _find(
-    call: Call, topic: str, message_id: str, key: bytes | None, partitions: range
-) -> list[tuple[int, m.GetReply]]:
-    """Return the partition and the stored event of each match."""
-    raw_id = check_message_id(message_id)
-    count = len(partitions)
-    search = IdSearch(key, raw_id, count)
-    replies = {}
-
-    async def ask(partition: int) -> None:
-        reply = await call.retry(call.session.get, topic, partition, raw_id, partitions=count)
-        if reply.state:
-            replies[partition] = reply
-            search.add(partition, EventBatch(reply.batch).key(0), is_old=reply.is_old)
-
-    for some in search.rounds():
-        await each(some, ask)
-    return [(partition, replies[partition]) for partition in search.matches]
-
-
 async def _change(
     call: Call,
     topic: str,
     message_id: str,
-    key: bytes | None,
-    change: _Change,
+    query: Placed,
+    *,
+    due_ms: int | None = None,
+    reach: Reach = "pending",
 ) -> Outcome:
-    """Apply a change to each match, and return the outcome. Raises NotFound."""
-    session = call.session
-    raw_id = check_message_id(message_id)
-    read = Permission(Action.READ, Resource(Kind.TOPIC, topic))
-
-    async def change_in(partitions: range) -> list[Outcome]:
-        if session.policy.allows(session.principal, read):
-            targets = [p for p, _ in await _find(call, topic, message_id, key, partitions)]
-        else:
-            targets = IdSearch(key, raw_id, len(partitions)).unverified
-        own = partial(change, partitions=len(partitions), key=key)
-        return await each(targets, lambda p: call.retry(own, topic, p, raw_id))
-
-    outcomes = await call.routed(Action.CHANGE, topic, change_in)
-    outcome: Outcome = min(outcomes, key=OUTCOMES.index, default="not_found")
+    """Change the events that a request names, and return the outcome. Raises NotFound."""
+    place = place_of(query.partition, query.offset)
+    change = partial(IdWalk.change, place=place, due_ms=due_ms, reach=reach)
+    outcome = await call.walk_id(Action.CHANGE, topic, (message_id, query.raw_key()), change)
     if outcome == "not_found":
-        raise _unknown(topic, message_id)
+        raise _unknown(
+            topic, message_id, f" at offset {place[1]} of partition {place[0]}" if place else ""
+        )
     return outcome
 
 
@@ -256,19 +203,6 @@ def place_of(partition: int | None, offset: int | None) -> tuple[int, int] | Non
     if partition is not None or offset is not None:
         raise InvalidArgument("give both partition and offset, or neither")
     return None
-
-
-async def send_change(call: Call, request: ChangeAt) -> Outcome:
-    """Have a partition's leader change the event at an offset."""
-    return cast("Outcome", (await call.retry(call.session.on_leader, request)).outcome)
-
-
-async def _change_at(call: Call, request: ChangeAt) -> Outcome:
-    """Apply a change to the event at an offset, and return the outcome. Raises NotFound."""
-    if (outcome := await send_change(call, request)) == "not_found":
-        where = f" at offset {request.offset} of partition {request.partition}"
-        raise _unknown(request.topic, request.message_id.decode(), where)
-    return outcome
 
 
 def _too_late(message_id: str, reason: str, outcome: Outcome) -> Conflict:

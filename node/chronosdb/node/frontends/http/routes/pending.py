@@ -5,16 +5,16 @@ A key can be in any partition, so all that may have it are asked; see `chronosdb
 
 from collections import deque
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import trio
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from chronosdb.common import bulk
-from chronosdb.common.bulk import CancelPeriod, Overdue, PendingFilter, check_cancel_id
+from chronosdb.common.bulk import CancelPeriod, Overdue, check_cancel_id
 from chronosdb.node.api.access import Action
-from chronosdb.node.api.operations.leaders import RescheduleByTask, RescheduleWhere
-from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.node.api.operations.leaders import RescheduleEvents
+from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     Affected,
@@ -42,12 +42,12 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.pending import Place
 from chronosdb.wire.messages.replay import ReplayPlace
-from chronosdb.wire.messages.stories import WithdrawPlace
+from chronosdb.wire.messages.selecting import CancelPlace, Reach, reach_of
 
 routes: Final = Routes("Events")
 
 _LISTING: Final = Listing[Place](Place)
-_WITHDRAWING: Final = Listing[WithdrawPlace](WithdrawPlace)
+_WITHDRAWING: Final = Listing[CancelPlace](CancelPlace)
 _RESTORING: Final = Listing[ReplayPlace](ReplayPlace)
 _MOVES_PER_PAGE: Final = 256
 
@@ -149,11 +149,13 @@ class Count(Output):
 async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage:
     """List the pending events due in [start, end), in order of due time."""
     partitions = await call.partitions(Action.READ, topic)
-    wanted = _filter(call, topic, query)
+    wanted = _selector(call, query)
     rows, nbytes = search_share(partitions) if query.contains else share(query.limit, partitions)
 
     async def read(partition: int, after: Place | None) -> Chunk[Place, Event]:
-        page = await call.session.on_leader(wanted.listing(partition, after, rows, nbytes))
+        page = await call.session.on_leader(
+            m.ListEvents(0, topic, partition, wanted, after, rows, nbytes)
+        )
         chunk = Chunk[Place, Event](deque(), page.next)
         if not page.batch:
             return chunk
@@ -179,57 +181,47 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
 async def count_events(call: Call, topic: Name, query: EventFilter) -> Count:
     """Count the pending events due in [start, end)."""
     partitions = await call.partitions(Action.READ, topic)
-    wanted = _filter(call, topic, query)
-
-    async def count(partition: int) -> int:
-        if wanted.task is not None:
-            return await bulk.count_by_task(call.session.on_leader, wanted, partition)
-        request = m.CountPending(0, topic, partition, *wanted.criteria)
-        return (await call.session.on_leader(request)).count
+    wanted = _selector(call, query)
 
     while True:
-        asked = await call.holding(query.raw_key(), partitions)
-        counts = await each(asked, lambda partition: call.retry(count, partition))
+        asked = await call.holding(wanted.key, partitions)
+        count = await bulk.count(call.on_leaders, topic, wanted, asked)
         if not await call.was_split():
-            return Count(sum(counts))
+            return Count(count)
         partitions = range(call.partition_count)
 
 
 @routes.post("/topics/{topic}/cancel")
 async def cancel_events(call: Call, topic: Name, body: BulkCancellation) -> Cancelled:
     """Cancel the matching pending events. With `dry_run`, only count them."""
-    return await _cancel(
-        call,
-        topic,
-        body,
-        queued=body.queued,
-        retries=body.retries,
-        running=body.running,
-        cancel_id=body.cancel_id,
-    )
+    reach = reach_of(queued=body.queued, retries=body.retries, running=body.running)
+    return await _cancel(call, topic, body, reach, body.cancel_id)
 
 
 async def _cancel(
-    call: Call,
-    topic: str,
-    body: Selection,
-    *,
-    queued: bool = False,
-    retries: bool = False,
-    running: bool = False,
-    cancel_id: str | None = None,
+    call: Call, topic: str, body: Selection, reach: Reach = "pending", cancel_id: str | None = None
 ) -> Cancelled:
     cancel_id = call.random.randbytes(16).hex() if cancel_id is None else check_cancel_id(cancel_id)
     partitions = await call.partitions(Action.CHANGE, topic)
-    listing: Listing[Any] = _WITHDRAWING if queued or retries or running or body.task else _LISTING
+    wanted = _selector(call, body, reach)
+
+    async def walk(step: bulk.Step) -> str | None:
+        if reach != "pending" or wanted.task:
+            return await _WITHDRAWING.walk(call, partitions, step, body.cursor, key=wanted.key)
+
+        # These cursors have a shorter form, which nodes of the previous release continue too.
+        async def step_pending(partition: int, after: Place | None) -> Place | None:
+            following = await step(partition, after and (False, *after))
+            return (following[1], following[2]) if following else None
+
+        return await _LISTING.walk(call, partitions, step_pending, body.cursor, key=wanted.key)
+
     period = CancelPeriod()
     count, cursor = await bulk.cancel(
         call.session.on_leader,
-        partial(listing.walk, call, partitions, cursor=body.cursor, key=body.raw_key()),
-        _filter(call, topic, body),
-        queued=queued,
-        retries=retries,
-        running=running,
+        walk,
+        topic,
+        wanted,
         dry_run=body.dry_run,
         cancel_id=cancel_id,
         period=period,
@@ -258,7 +250,8 @@ async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored
         kind=bulk.restore_request(... if body.cancel_id is None else body.cancel_id),
         since_ms=time_ms("since", body.since, now_ms, bound=True),
         until_ms=time_ms("until", body.until, now_ms, bound=True),
-        selection=_filter(call, topic, body),
+        topic=topic,
+        selector=_selector(call, body),
         overdue=body.overdue,
         dry_run=body.dry_run,
         new_token=partial(call.random.randbytes, 16),
@@ -279,7 +272,7 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     """
     due = new_due_ms(body.at, body.after, now_ms := call.now_ms())
     target = now_ms if due is None else due
-    (start, end) = body.bounds(now_ms)
+    wanted = _selector(call, body)
     if body.dry_run:
         found = await _cancel(call, topic, body)
         return Moved(found.count, more=found.more, next=found.next, schedule_ts=target)
@@ -289,19 +282,15 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     async def move(partition: int, after: Place | None) -> Place | None:
         # Step over the target time, where the moved events would be found again.
         is_before = after is None or after[0] < target
-        request = RescheduleWhere(
-            topic,
-            partition,
-            start_ms=start if is_before else max(start, target + 1),
-            end_ms=min(end, target) if is_before else end,
-            key=body.raw_key(),
-            after=None if after == (target, 0) else after,
-            limit=_MOVES_PER_PAGE,
-            due_ms=target,
+        side = replace(
+            wanted,
+            start_ms=wanted.start_ms if is_before else max(wanted.start_ms, target + 1),
+            end_ms=min(wanted.end_ms, target) if is_before else wanted.end_ms,
         )
-        if body.task is not None:
-            request = RescheduleByTask(**asdict(request), task=body.task)
-        done = await call.session.on_leader(request)
+        after = None if after == (target, 0) else after
+        done = await call.session.on_leader(
+            RescheduleEvents(topic, partition, side, after, _MOVES_PER_PAGE, target)
+        )
         result.count += done.count
         result.skipped += done.skipped
         return done.next or ((target, 0) if is_before else None)
@@ -310,6 +299,8 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     return result
 
 
-def _filter(call: Call, topic: str, selection: TimeRange) -> PendingFilter:
+def _selector(call: Call, selection: TimeRange, reach: Reach = "pending") -> m.Selector:
     task = selection.task if isinstance(selection, EventFilter) else None
-    return PendingFilter(topic, *selection.bounds(call.now_ms()), selection.raw_key(), task)
+    return m.Selector(
+        None, selection.raw_key(), None, task, *selection.bounds(call.now_ms()), reach
+    )

@@ -10,10 +10,11 @@ from msgspec import Meta, Raw, defstruct
 from msgspec.structs import fields
 
 from chronosdb.client.results import story_of
+from chronosdb.common import bulk
 from chronosdb.common.arguments import span_ms
+from chronosdb.common.id_walk import IdWalk
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.groups import RerunJob
-from chronosdb.node.api.operations.leaders import ChangeAt
 from chronosdb.node.api.operations.stateless import MAX_WAIT_MS
 from chronosdb.node.api.operations.waiting import WatchEnd
 from chronosdb.node.frontends.http.call import Call
@@ -38,16 +39,15 @@ from chronosdb.node.frontends.http.openapi import object_type
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
 from chronosdb.node.frontends.http.routes.events import (
     TargetLookup,
-    find_one,
     place_of,
     reply_fields,
-    send_change,
 )
 from chronosdb.node.frontends.http.routes.groups import GROUP
 from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
+from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.event import check_message_id
 from chronosdb.wire.messages.base import Count, PartitionId
@@ -199,18 +199,10 @@ async def get_story(call: Call, topic: Name, query: StoryLookup) -> Story:
 
 async def _read_story(call: Call, topic: str, query: StoryLookup) -> tuple[int, m.StoryReply]:
     """Return an event's partition and its story."""
-    raw_id = check_message_id(query.message_id)
-
-    async def read(partition: int, count: int) -> tuple[int, m.StoryReply]:
-        request = m.GetStory(0, topic, partition, raw_id, count, query.offset, query.group)
-        return partition, await call.retry(call.session.on_leader, request)
-
-    if place := place_of(query.partition, query.offset):
-        partition, reply = await read(place[0], 0)
-        if reply.event.state or not query.wait:
-            return partition, reply
-    # A split moves an event to another partition, but keeps its offset.
-    return await read(*(await find_one(call, topic, query.message_id, query.raw_key()))[:2])
+    place = place_of(query.partition, query.offset)
+    read = partial(IdWalk.find_story, place=place, group=query.group)
+    found = await call.walk_id(Action.READ, topic, (query.message_id, query.raw_key()), read)
+    return found or (0, m.StoryReply(0, m.GetReply(0, "")))
 
 
 def _story(topic: str, query: StoryLookup, partition: int, reply: m.StoryReply) -> Story:
@@ -293,22 +285,16 @@ def _started_ts(event: GroupEvent) -> int:
 @routes.post(GROUP + "/retry")
 async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) -> Affected:
     """Make waiting retries due now. Their attempt counts do not change."""
-    partitions = await call.partitions(Action.CHANGE, topic)
-    result = Affected()
+    if body.ids and (place := place_of(body.partition, body.offset)):
+        retry = partial(IdWalk.change, place=place, due_ms=NOW, reach="retries", group=group)
+        outcome = await call.walk_id(Action.CHANGE, topic, (str(body.ids[0]), None), retry)
+        return Affected(int(outcome == "rescheduled"))
     ids = None if body.ids is None else [check_message_id(str(one)) for one in body.ids]
-
-    async def step(partition: int, position: int | None) -> int | None:
-        done = await call.session.on_leader(
-            m.RetryNow(0, topic, partition, group, ids, position or 0)
-        )
-        result.count += done.count
-        return done.next
-
-    if ids and (place := place_of(body.partition, body.offset)):
-        request = ChangeAt(topic, *place, ids[0], "retry", group=group)
-        result.count = int(await send_change(call, request) == "rescheduled")
-    else:
-        result.stop_at(await _LISTING.walk(call, partitions, step, body.cursor))
+    partitions = await call.partitions(Action.CHANGE, topic)
+    walk = partial(_LISTING.walk, call, partitions, cursor=body.cursor)
+    count, cursor = await bulk.retry_now(call.session.on_leader, walk, topic, group, ids)
+    result = Affected(count)
+    result.stop_at(cursor)
     return result
 
 
