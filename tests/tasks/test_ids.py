@@ -29,7 +29,7 @@ def book(jobs, runs):
         runs.append(how)
         if how == "retrying" and runs.count(how) == 1:
             raise OSError
-        if how == "failed":
+        if how in {"failed", "purged"} or (how == "rerun" and runs.count(how) == 1):
             raise Reject("no room")
         if how in {"running", "stopped"}:
             with trio.CancelScope(shield=True):
@@ -87,12 +87,18 @@ async def reach(db, book, state):
     await trio.sleep(1)
     if state in {"cancelled", "withdrawn", "stopped"}:
         assert await job.cancel()
+    if state == "purged":
+        assert await db.dlq.purge(book.topic) == 1
+    if state == "rerun":
+        await db.pause_group(book.topic, "tasks")
+        await trio.sleep(1)
+        assert await db.dlq.retry(book.topic) == 1
     if state == "skipped":
         await db.reset_group(book.topic, "tasks", to="latest", force=True)
     return job
 
 
-@pytest.mark.parametrize("state", ["pending", "queued", "retrying"])
+@pytest.mark.parametrize("state", ["pending", "queued", "retrying", "rerun"])
 async def test_a_replacement_cancels_a_job_that_waits(jobs, db, book, send, *, runs, state):
     async with jobs.running(db):
         first = await reach(db, book, state)
@@ -100,10 +106,10 @@ async def test_a_replacement_cancels_a_job_that_waits(jobs, db, book, send, *, r
         await db.resume_group(book.topic, "tasks")
         assert await second.result() == "new"
         assert (await first.status()).state == "cancelled"
-    assert runs == ["retrying"] * (state == "retrying") + ["new"]
+    assert runs == [state] * (state in {"retrying", "rerun"}) + ["new"]
 
 
-@pytest.mark.parametrize("state", ["pending", "queued", "retrying"])
+@pytest.mark.parametrize("state", ["pending", "queued", "retrying", "rerun"])
 async def test_a_keep_names_a_job_that_waits(jobs, db, book, send, *, runs, state):
     async with jobs.running(db):
         await reach(db, book, state)
@@ -134,7 +140,7 @@ async def test_until_due_leaves_a_queued_job_alone(jobs, db, book, send, reuse):
 
 
 @pytest.mark.parametrize(
-    "state", ["cancelled", "withdrawn", "stopped", "failed", "expired", "skipped"]
+    "state", ["cancelled", "withdrawn", "stopped", "failed", "purged", "expired", "skipped"]
 )
 async def test_an_id_is_free_after_any_ending_but_success(jobs, db, book, send, state):
     async with jobs.running(db):
@@ -156,7 +162,7 @@ async def test_the_same_call_runs_again_after_it_has_failed(jobs, db, book, send
     assert runs == ["failed", "failed"]
 
 
-@pytest.mark.parametrize("state", ["queued", "running", "retrying", "succeeded"])
+@pytest.mark.parametrize("state", ["queued", "running", "retrying", "rerun", "succeeded"])
 async def test_an_id_stays_taken_by_a_job_that_may_succeed(jobs, db, book, send, state):
     async with jobs.running(db):
         await reach(db, book, state)
