@@ -29,7 +29,9 @@ def session_on(node, sink=None):
 
 
 def session_not_on(nodes, name):
-    return session_on(next(node for node in nodes.running if node.name != name))
+    session = session_on(next(node for node in nodes.running if node.name != name))
+    session.forwards = True
+    return session
 
 
 async def check_event_operations(session, partition):
