@@ -1,6 +1,7 @@
 """Runs one event again in the groups in which it has failed or was lost. It works on any node."""
 
 import hashlib
+from functools import partial
 from typing import NamedTuple
 
 from chronosdb.node.broker.broker import Broker
@@ -52,16 +53,18 @@ class Rerunner(NamedTuple):
         letter_id = (outcome.letter_id or "").encode()
         if outcome.letter_state not in {None, "listed"}:
             return False
+        find = partial(self.stories.letter, request.topic, letter_id, original.key or None)
         resolution = "unfit"
         if self.broker.feature_level >= ResolveJobs.level:
-            job = FailedJob(event.offset, original.message_id, outcome.group, letter_id)
+            attempts = (await find()).attempts if letter_id else 0
+            job = FailedJob(event.offset, original.message_id, outcome.group, letter_id, attempts)
             change = ResolveJobs(request.topic, request.partition, "rerun", [job])
             [resolution] = (await self.broker.router.call(change)).resolutions
         if not letter_id:
             is_copied = resolution == "unfit" and await self._copy(request, event, outcome)
             return is_copied or resolution == "done"
         # For a job that runs again already, this only takes the letter off the list.
-        letter = await self.stories.letter(request.topic, letter_id, original.key or None)
+        letter = await find()
         ranges = letter.place and [(*letter.place, letter.place[1] + 1)]
         ids = [letter_id.decode()]
         retried = await self.letters.retry(request.topic, ids, outcome.group, None, ranges)

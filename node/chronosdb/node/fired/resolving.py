@@ -159,7 +159,12 @@ class _Change:
             return "unfit"
         letter_id = one.job.letter_id
         if letter_id and letter_id != letter_of(leader, name, one.position, marks):
-            is_earlier = any(mark.is_rerun and one.job.attempts < mark.noted[0] for mark in marks)
+            reruns = [row for row, mark in enumerate(marks) if mark.is_rerun]
+            is_earlier = any(
+                one.job.attempts < marks[row].noted[0]
+                or letter_id == letter_of(leader, name, one.position, marks[row + 1 :])
+                for row in reruns
+            )
             return "passed" if is_earlier else "unfit"
         if self.is_settling(one):
             raise Overloaded(f"a job of group {name!r} is just ending; try again")

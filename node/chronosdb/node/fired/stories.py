@@ -49,10 +49,11 @@ from chronosdb.node.peers.fanout_messages import NO_REQUEST, FindLetter, LetterF
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.raft import GroupInfo
 from chronosdb.sched import RetryRows, Run, RunSet
+from chronosdb.sched.retry import ATTEMPTS_MAX
 from chronosdb.wire import encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
-from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.letters import SUFFIX, split_failure_info
 from chronosdb.wire.limits import MAX_RESULT_BYTES
 from chronosdb.wire.messages import REDRIVE_GROUP
 from chronosdb.wire.statuses import FAILURES
@@ -345,9 +346,13 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
     if found is None or (firing := await _firing(leader, found)) is None:
         return LetterFound(None)
     stored, row, _ = await leader.events.one(found.offset)
+    failure, _ = split_failure_info(stored.batch.meta(row))
+    attempts = min(max(failure.attempts, 0), ATTEMPTS_MAX) if failure else 0
     marks = await MarkReader(leader).of(REDRIVE_GROUP, firing.position)
     if (group := leader.groups.get(REDRIVE_GROUP)) is None:
-        return LetterFound("listed", place=(leader.id.partition, firing.position))
+        return LetterFound(
+            "listed", place=(leader.id.partition, firing.position), attempts=attempts
+        )
     state = settled_state(leader, REDRIVE_GROUP, firing.position, marks)
     place = (
         leader.id.partition,
@@ -355,7 +360,7 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
         leader.times.to_clock(stored.published_at(row)),
     )
     name = retry_id(request.letter_id, place, group.since_ms)
-    return LetterFound(_LETTER_STATES.get(state, "redriven"), name, place[:2])
+    return LetterFound(_LETTER_STATES.get(state, "redriven"), name, place[:2], attempts)
 
 
 def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply:

@@ -415,6 +415,8 @@ class LetterFound(Message, frozen=True, array_like=True, tag=342):
     retry_id: bytes = b""
     #: Its partition and position.
     place: tuple[PartitionId, Count] | None = None
+    #: The attempt that has made it. A full disk keeps that from the job's own story.
+    attempts: Count = 0
 
 
 class FindLetter(m.Call[LetterFound], frozen=True, array_like=True, tag=341):
