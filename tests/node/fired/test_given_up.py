@@ -70,3 +70,13 @@ async def test_the_next_leader_stores_its_letter(autojump_clock, monkeypatch):
         assert await pull(survivors, wait=20) == []
         [letter] = await survivors.pages(LETTERS, "dead_letters")
     assert letter["failure"]["reason"] == "bad"
+
+
+async def test_a_stop_does_not_claim_it_while_its_letter_is_on_its_way(autojump_clock, monkeypatch):
+    async with standalone_api(autojump_clock) as (api, node), node.library() as db:
+        await fail_without_letters(api, monkeypatch, 1, dead_letter=True)
+        assert (await db.cancel("t", "e0", key="k", running=True)).outcome == "already_fired"
+        await node.crash()
+        await node.start()
+        assert await pull(api, wait=20) == []
+        assert (await db.story("t", "e0", key="k")).status == "failed"

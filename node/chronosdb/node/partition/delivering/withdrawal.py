@@ -233,7 +233,10 @@ class Withdrawals:
         for run in (*given_up, *_common(running, saved.stopping)):
             running.remove(*run)
         for position in (one for run in running for one in range(*run)):
-            if queue is None or queue.is_open(position, position + 1):  # No ack is on its way.
+            # Neither an ack nor a dead letter may be on its way.
+            if queue is None or (
+                queue.is_open(position, position + 1) and not queue.is_given_up(position)
+            ):
                 plan.stops.setdefault(name, RunSet()).add(position, position + 1)
 
     def plan_erasure(self, positions: RunSet, exempt: Collection[str]) -> Plan:
