@@ -1,4 +1,4 @@
-"""The headers of W3C trace context. They differ between the attempts of one publish."""
+"""The headers that differ between the attempts of one publish, such as those of W3C trace context."""
 
 from typing import Final
 
