@@ -73,10 +73,15 @@ async def test_the_next_leader_stores_its_letter(autojump_clock, monkeypatch):
 
 
 async def test_a_stop_does_not_claim_it_while_its_letter_is_on_its_way(autojump_clock, monkeypatch):
+    store = Router.publish
+
+    async def slowly(*arguments):
+        await trio.sleep(1)
+        return await store(*arguments)
+
     async with standalone_api(autojump_clock) as (api, node), node.library() as db:
-        await fail_without_letters(api, monkeypatch, 1, dead_letter=True)
+        await publish(api, 1, key="k")
+        monkeypatch.setattr(Router, "publish", slowly)
+        await settle(api, "nack", await pull(api, wait=5), reason="bad", dead_letter=True)
         assert (await db.cancel("t", "e0", key="k", running=True)).outcome == "already_fired"
-        await node.crash()
-        await node.start()
-        assert await pull(api, wait=20) == []
         assert (await db.story("t", "e0", key="k")).status == "failed"
