@@ -32,7 +32,7 @@ from chronosdb.client.consuming.settlement import Settlement
 from chronosdb.client.consuming.subscription import Subscription, check_wait
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.joining import join_group
-from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.network.cluster import IN_FLIGHT, Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import count_pending, list_pending, walk
 from chronosdb.client.publishing.auto_batching import AutoBatcher
@@ -1381,7 +1381,8 @@ class Client:
         if isinstance(ids, str | bytes | UUID):
             raise TypeError("ids must be a list of ids, not one id")
         raw_ids = None if ids is None else list(map(check_message_id, ids))
-        everywhere = partial(walk, self._topics, check_name("topic", topic), is_dry=False)
+        check_name("topic", topic)
+        everywhere = partial(walk, self._topics, topic, is_dry=False, at_once=IN_FLIGHT)
         total, _ = await bulk.retry_now(self._cluster.call, everywhere, topic, group, raw_ids)
         return total
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, page_events
-from chronosdb.client.runtime.concurrency import each
+from chronosdb.client.runtime.concurrency import PARTITIONS_AT_ONCE, each
 from chronosdb.client.topics import Topics
 from chronosdb.common import bulk
 from chronosdb.wire import messages as m
@@ -51,9 +51,15 @@ async def count_pending(
 
 
 async def walk(
-    topics: Topics, topic: str, step: bulk.Step, *, is_dry: bool, key: bytes | None = None
+    topics: Topics,
+    topic: str,
+    step: bulk.Step,
+    *,
+    is_dry: bool,
+    key: bytes | None = None,
+    at_once: int = PARTITIONS_AT_ONCE,
 ) -> None:
-    """Call `step` for every page of each partition that may have `key`, several at a time.
+    """Call `step` for every page of each partition that may have `key`, in `at_once` at a time.
 
     `step` returns the place at which its partition's next page begins, or None after the last page.
 
@@ -69,7 +75,7 @@ async def walk(
     async def visit(partitions: range) -> None:
         if is_dry and partitions.start:
             raise Conflict(f"topic {topic!r} was split during this dry run: repeat it")
-        await each(finish, await topics.holding(topic, key, partitions))
+        await each(finish, await topics.holding(topic, key, partitions), at_once)
 
     await topics.change_all(topic, visit)
 
