@@ -130,7 +130,8 @@ class Transactions:
 
         effects = Effects(bytes([reuse.verb]) * batch.count, batch)
         placement = await self._superseder.write(leader, [effects], write, reuse.terms)
-        await self._flush(leader, entries)
+        if entries:
+            await self._flush(leader, entries)
         return encode_placement(placement)
 
     async def _cancels_elsewhere(

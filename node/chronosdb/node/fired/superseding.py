@@ -122,6 +122,8 @@ class Superseder:
                 unstarted.add(newest)
             elif message_id not in read:
                 (cancelled if state is EventState.CANCELLED else fired).append(newest)
+        if not (fired or cancelled):
+            return unstarted
         fired += [one for one in await leader.earlier_offsets(cancelled) if one is not None]
         events = await id_history.unfinished_among(leader, fired)
         by_position = {event.position: event.offset for event in events}
@@ -141,6 +143,8 @@ class Superseder:
         if fired.is_repeat:
             repeated = [one for one in calls if one.terms.until_started]
             replacements |= await _last_replacements(leader, repeated)
+        if not (replacements or fired.overtaken):
+            return
         histories = await self._withdrawer.earlier(leader, list(replacements.values()))
         superseded = {
             event.position
