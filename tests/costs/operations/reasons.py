@@ -9,7 +9,7 @@ def _named(names, value):
 REASONS = {
     "48 partitions": {
         **_named(
-            "cancel cancel_many reschedule celery.revoke",
+            "cancel cancel_many reschedule celery.revoke http.cancel_event http.reschedule_event",
             "Without a key, a second request checks that the id is not in use under others.",
         ),
         "get: unknown id": "Any partition may have the id, under some key.",
