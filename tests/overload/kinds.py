@@ -106,6 +106,7 @@ URGENT = {
 #: What a worker sends that keeps its place behind the connection's new work.
 FOLLOWING = {
     "Get": lambda *_: m.Get(0, JOBS, 0, b"job-0"),
+    "GetResults": lambda *_: m.GetResults(0, JOBS, 0, "g", [(b"job-0", 0), (b"job-1", 1)]),
     "GetMany": lambda *_: m.GetMany(0, JOBS, 0, [b"job-0", b"job-1"]),
     "CountPending": lambda *_: m.CountPending(0, JOBS, 0, 0, 1, None),
     "Commit": _commit,

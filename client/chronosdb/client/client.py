@@ -31,6 +31,7 @@ from chronosdb.client.consuming.running import RunningJobs
 from chronosdb.client.consuming.settlement import Settlement
 from chronosdb.client.consuming.subscription import Subscription, check_wait
 from chronosdb.client.consuming.transacting import Transactor
+from chronosdb.client.gathered_results import result_gatherer
 from chronosdb.client.joining import join_group
 from chronosdb.client.network.cluster import IN_FLIGHT, Cluster
 from chronosdb.client.network.leader_cache import Partition
@@ -161,6 +162,7 @@ class Client:
         self._tasks = tasks
         self._seams = seams
         self._topics = Topics(cluster)
+        self._results = result_gatherer(cluster)
         self._ids = IdGenerator(seams)
         self._batcher = AutoBatcher(cluster, tasks, self._ids)
         self._shared = SharedFrames()
@@ -650,6 +652,15 @@ class Client:
     ) -> tuple[int, int] | None:
         """Return the place of the job that a transaction has sent with a token, once it has arrived."""
         return await self._look_up(topic, message_id, key, lambda one: one.locate_job(token))
+
+    async def _result_at(
+        self, topic: str, message_id: str, place: tuple[int, int], group: str, within_s: float
+    ) -> str | None:
+        """Return the result of a job that has succeeded, if many callers ask for such results now."""
+        with anyio.move_on_after(within_s):
+            job = check_message_id(message_id), place[1]
+            return await self._results.get((topic, place[0], group), job)
+        return None
 
     async def wait(
         self,

@@ -108,12 +108,27 @@ class Job[R_co]:
 
     async def _status(self, link: Link) -> Status[R_co]:
         if await self._locate(link):
+            if (known := await self._gathered(link, inf)) is not None:
+                return known
             story = await link.db.story(self.topic, self.id, key=self.key, place=self._place)
             if story is not None:
                 return self._status_in(story)
         elif self._arrival and not self._arrival.is_overdue(self._links.seams().now_ms()):
             return Status("waiting")
         raise self._unknown()
+
+    async def _gathered(self, link: Link, within_s: float) -> Status[R_co] | None:
+        """Return the status of a success, if it can share its request with those of other jobs."""
+        assert self._place is not None
+        job = self.topic, self.id, self._place, JOB_GROUP
+        text = await link.db._result_at(*job, within_s)  # noqa: SLF001 - it is there for this
+        return None if text is None else self._success(text or None)
+
+    def _success(self, result_json: str | None) -> Status[R_co]:
+        try:
+            return Status("succeeded", result=self._signature.result(result_json))
+        except ValueError as unfit:  # Another version of the task has stored it.
+            return Status("succeeded", error=str(unfit))
 
     def _unknown(self) -> NotFound:
         return NotFound(f"{self.topic} has no job {self.id!r}: it was never sent, or is deleted")
@@ -123,10 +138,7 @@ class Job[R_co]:
             # Without its group, it waits for a worker, whatever other groups have done.
             return Status("waiting" if story.groups and not story.withdrawn else story.status)
         if outcome.status == "succeeded":
-            try:
-                return Status("succeeded", result=self._signature.result(outcome.result_json))
-            except ValueError as unfit:  # Another version of the task has stored it.
-                return Status("succeeded", error=str(unfit))
+            return self._success(outcome.result_json)
         error = outcome.failures[-1].reason if outcome.failures else None
         return Status(outcome.status or "unknown", outcome.progress, error=error)
 
@@ -149,20 +161,25 @@ class Job[R_co]:
             await link.sleep(min(0.005 + waited_s / 4, 1))
         return wait_s
 
+    async def _end(self, wait_s: float, link: Link) -> Status[R_co]:
+        left_s = await self._await_place(link, wait_s)
+        began_s = link.now_s()
+        if (known := await self._gathered(link, left_s / 2)) is not None:
+            return known
+        limit = None if left_s == inf else max(began_s + left_s - link.now_s(), left_s / 2)
+        wait = partial(link.db.wait, self.topic, self.id, key=self.key, timeout=limit)
+        try:
+            return self._status_in(await wait(place=self._place, group=JOB_GROUP))
+        except NotFound:  # An operator has created the topic, and no worker has joined it yet.
+            return self._status_in(await wait(place=self._place))
+
     async def _result(self, wait_s: float, link: Link) -> R_co:
         try:
-            left_s = await self._await_place(link, wait_s)
-            limit = None if left_s == inf else left_s
-            wait = partial(link.db.wait, self.topic, self.id, key=self.key, timeout=limit)
-            try:
-                story = await wait(place=self._place, group=JOB_GROUP)
-            except NotFound:  # An operator has created the topic, and no worker has joined it yet.
-                story = await wait(place=self._place)
+            status = await self._end(wait_s, link)
         except Timeout as error:
             raise JobTimeout(error.message) from None
         except NotFound as error:
             raise JobFailed(f"job {self.id!r} is unknown: {error.message}", "unknown") from None
-        status = self._status_in(story)
         if status.state != "succeeded":
             state = "unknown" if status.state == "waiting" else status.state
             why = f": {status.error}" if status.error else ""

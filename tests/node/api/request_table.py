@@ -39,6 +39,7 @@ REQUESTS = [
     ),
     (m.Transact(0, b"id", EFFECTS), f"publish session, {EFFECT_NEEDS}"),
     (m.Get(0, "idle", 0, b"a"), "read topic idle"),
+    (m.GetResults(0, "idle", 0, "g", [(b"a", 0)]), "read topic idle"),
     (m.GetMany(0, "idle", 0, [b"a"]), "read topic idle"),
     (m.CancelMany(0, "idle", 0, [(b"a", None)]), "change topic idle"),
     (m.Change(0, "idle", 0, b"a", None), "change topic idle"),

@@ -7,7 +7,8 @@ import trio
 
 from chronosdb.client import AuthError, ChronosError, NotFound, Timeout
 from chronosdb.node.api.operations import waiting
-from chronosdb.node.fired import leader_waits, short_waits
+from chronosdb.node.fired import leader_waits, locating
+from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.wal import DiskFull
 from tests.node.fired.reporting import MOVES, STAYS, abandon, start_acked
@@ -230,7 +231,7 @@ async def test_a_short_wait_tells_the_same_story_without_reading(db, monkeypatch
     async with consume(db) as events:
         event = await anext(events)
         with monkeypatch.context() as patch:
-            patch.delattr(leader_waits.LeaderWaits, "_step")
+            patch.delattr(Fetcher, "in_thread")
             async with waiter(db, group="g") as ended:
                 event.report("succeeded", result=result)
     assert ended == [await db.story("t", "a", group="g")]
@@ -321,7 +322,7 @@ async def test_a_wait_for_a_running_job_ends_with_its_story(db, how, status):
 
 
 async def test_a_wait_for_a_job_that_fired_long_ago_gets_its_own_result(db):
-    names = [str(n) for n in range(short_waits._RECORDS)]
+    names = [str(n) for n in range(locating.RECENT_RECORDS)]
     for name in "a", *names:
         await queue_up(db, [name])
     async with consume(db) as events, waiter(db, group="g") as ended:

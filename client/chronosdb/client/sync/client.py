@@ -222,6 +222,7 @@ class SyncClient(SyncWrapper[Client]):
     get_many = blocking(Client.get_many)
     story = blocking(Client.story)
     _locate_job = blocking(Client._locate_job)  # noqa: SLF001 - for typed tasks
+    _result_at = blocking(Client._result_at)  # noqa: SLF001 - the same
     wait = blocking(Client.wait)
     pending = streaming(Client.pending)
     count_pending = blocking(Client.count_pending)

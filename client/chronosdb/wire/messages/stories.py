@@ -189,6 +189,30 @@ class AwaitEnd(GetStory, frozen=True, array_like=True, tag=854):
     effort = 4
 
 
+class GotResults(Answer, frozen=True, array_like=True, tag=934):
+    """For each job, its result as JSON text, or "" if it has succeeded without one.
+
+    None says nothing, so ask for that job's story.
+    """
+
+    large = True
+
+    results: list[str | None]
+
+
+class GetResults(PartitionRequest[GotResults], frozen=True, array_like=True, tag=933):
+    """Request the results of a group's jobs, each named by its id and its offset."""
+
+    when_busy = "follows"
+    bulk = True
+    large = True
+    level = 10
+    feature = "reading many results"
+
+    group: Name
+    jobs: Annotated[list[tuple[RawId, Count]], Meta(min_length=1, max_length=MAX_BATCH_IDS)]
+
+
 class StopWaiting(Message, frozen=True, array_like=True, tag=855):
     """Have the `AwaitEnd` with the request number `wait` fail with Timeout. There is no response."""
 

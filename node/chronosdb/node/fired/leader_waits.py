@@ -13,16 +13,18 @@ from math import inf
 from typing import Final, TypeAlias, final, override
 
 import trio
+from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.fired.short_waits import ShortWait
-from chronosdb.node.fired.stories import Stories
+from chronosdb.node.fired.stories import GATHERED, NO_EVENT, Stories
 from chronosdb.node.fired.watching import Waiter, Watch
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.records import FailureNote, Kind, read_failure
 from chronosdb.node.partition.views.event_state import EventState, event_state
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.errors import from_log_error
-from chronosdb.wal import WalError
+from chronosdb.wal import Record, WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 from chronosdb.wire.statuses import has_ended
@@ -31,8 +33,6 @@ logger = logging.getLogger(__name__)
 
 #: The most waiters of a node.
 MAX_WAITERS: Final = 50_000
-#: The steps that run at the same time.
-_READERS: Final = 32
 #: No record tells that retention has deleted an event which no group has had.
 _RECHECK_S: Final = 600.0
 #: Nor does one tell when a job that has run beyond its expiry is released.
@@ -60,12 +60,18 @@ class _Wait(Waiter):
         #: None once it is answered or given up.
         self.then: Callable[[Answer], None] | None = then
         self.wake = wake
-        #: What its partition's `Watch` has for it, if anything.
-        self.watched: Waiter | None = None
+        self.is_watched = False
+        #: The results that it has been told of since its last step, which then need no read.
+        self.notes: tuple[FailureNote, ...] = ()
         #: Whether it has a step queued or running, and whether another must follow that.
         self.is_busy = self.is_woken = False
         self.is_stored = True
         self.has_seen_group = False
+
+    @override
+    def concern(self, part: Record | None) -> None:
+        if part is not None and part.kind == Kind.FAILURE and (note := read_failure(part)).result:
+            self.notes += (note,)
 
     @override
     def after_commit(self) -> None:
@@ -121,32 +127,20 @@ class LeaderWaits:
         self.check_room()
         self.count += 1
         wait = _Wait(leader, request, then, self._resume)
-        if (short := ShortWait.of(leader, request)) is None:
-            self._wake(wait)
-        else:
-            short.then = partial(self._after_short, wait)
-            assert short.firing is not None
-            self._watch(wait, short).place(short, short.firing.position)
+        self._wake(wait)
         return partial(self._end, wait, None)
 
-    def _after_short(self, wait: _Wait, story: m.StoryReply | None) -> None:
-        if story is None:
-            self._unwatch(wait)
-            self._resume(wait)
-        else:
-            self._end(wait, story)
-
-    def _watch(self, wait: _Wait, waiter: Waiter) -> Watch:
+    def _watch(self, wait: _Wait) -> Watch:
         leader = wait.leader
         watch = self._watches.get(leader) or self._watches.setdefault(leader, Watch(leader))
-        watch.add(waiter)
-        wait.watched = waiter
+        watch.add(wait)
+        wait.is_watched = True
         return watch
 
     def _unwatch(self, wait: _Wait) -> None:
-        if wait.watched is not None and self._watches[wait.leader].remove(wait.watched):
+        if wait.is_watched and self._watches[wait.leader].remove(wait):
             del self._watches[wait.leader]
-        wait.watched = None
+        wait.is_watched = False
 
     def _end(self, wait: _Wait, answer: Answer | None) -> None:
         """Answer a waiter, or give it up. If it has a step, that calls this again at its end."""
@@ -180,7 +174,7 @@ class LeaderWaits:
         else:
             wait.is_busy = True
             self._queue.append(wait)
-            if self._readers < _READERS:
+            if self._readers < GATHERED:
                 self._readers += 1
                 self._nursery.start_soon(self._take_steps)
 
@@ -216,16 +210,18 @@ class LeaderWaits:
     async def _step(self, wait: _Wait) -> Answer | float:
         """Return a waiter's story if that has ended, or else for how many seconds it may sleep."""
         leader = wait.leader
-        if wait.watched is None:
-            if (found := await self._stories.find(leader, wait.request)) is None:
-                return await self._stories.story(leader, wait.request)
-            stored, row, _ = await leader.events.one(found.offset)
+        if not wait.is_watched:
+            if (known := await self._stories.find(leader, wait.request)) is None:
+                return m.StoryReply(NO_REQUEST, NO_EVENT)
+            found, ((stored, row, _), wait.firing, _) = known
             wait.offset = found.offset
+            wait.request = replace(wait.request, offset=found.offset)
             wait.expires_ms = inf if (at_ms := stored.batch.expires(row)) is None else at_ms
-            await self._place(self._watch(wait, wait), wait)
+            await self._place(self._watch(wait), wait)
         if wait.is_stored and (left_s := await self._time_left_s(wait)) > 0:
             return left_s
-        story = await self._stories.story(leader, wait.request, wait.offset, wait.firing)
+        notes, wait.notes = wait.notes, ()
+        story = await self._stories.story(leader, wait.request, wait.firing, notes)
         if story.has_ended:
             return story
         if story.position is not None:  # A dead letter may have been retried.
@@ -242,11 +238,12 @@ class LeaderWaits:
         """Find the position of an event that has fired already."""
         leader = wait.leader
         if event_state(leader.timers, wait.offset) is EventState.FIRED:
-            wait.firing = await leader.firing(wait.offset)
+            wait.firing = wait.firing or await leader.firing(wait.offset)
             wait.is_stored = wait.firing is not None
             if wait.firing is not None:
                 watch.place(wait, wait.firing.position)
-                leader.hurry_acks()
+                if not _is_settled(leader, wait):
+                    leader.hurry_acks()
 
     async def _time_left_s(self, wait: _Wait) -> float:
         """Return for how long a job cannot end without a record, which is 0 if it may have ended."""

@@ -1,6 +1,6 @@
 """Works out what became of a fired event in a group, from its queue, its cursor and the log."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, cast
 
 from msgspec.structs import astuple, replace
@@ -14,7 +14,7 @@ from chronosdb.node.partition.notes import read_notes
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
-from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group, since_rerun
+from chronosdb.node.partition.views.outcomes import BLOCK, Mark, SavedRows, by_group, since_rerun
 from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
 from chronosdb.sched.group import GIVEN_UP
 from chronosdb.wire.choices import JobStatus, OutcomeState
@@ -44,6 +44,8 @@ _TRACEBACK_BYTES: Final = 2 * 1024 * 1024
 #: Beyond this much, they are left out.
 _FAILURE_BYTES: Final = 8 * 1024 * 1024
 _FAILURE_OVERHEAD: Final = 128
+#: One read of results ends once it has this much.
+_RESULT_BYTES: Final = 2 * 1024 * 1024
 #: The blocks of marks that one request keeps in memory.
 _BLOCKS_KEPT: Final = 4
 
@@ -118,10 +120,17 @@ def deciding_mark(marks: Sequence[Mark]) -> Mark | None:
 
 
 class MarkReader:
-    """Reads marks for one request. All groups share a block, so it is kept until the log grows."""
+    """Reads marks for one request. All groups share a block, so it is kept until the log grows.
 
-    def __init__(self, leader: Partition) -> None:
+    A request for one job uses blocks of the `width` 1, and may have the `saved` rows of its position.
+    """
+
+    def __init__(
+        self, leader: Partition, width: int = BLOCK, saved: Mapping[int, SavedRows | None] = {}
+    ) -> None:
         self._leader = leader
+        self._width = width
+        self._saved = saved
         self._blocks: dict[int, dict[str, list[Mark]]] = {}
         self._applied_lsn = leader.applied_lsn
 
@@ -131,7 +140,7 @@ class MarkReader:
 
     def now(self, group: str, position: int) -> list[Mark]:
         """Do as `of`, inside `Partition.read` or a proposal's decision."""
-        marks = self._block(position // BLOCK).get(group, ())
+        marks = self._block(position // self._width).get(group, ())
         return [mark for mark in marks if mark.start <= position < mark.stop]
 
     def _block(self, block: int) -> dict[str, list[Mark]]:
@@ -140,9 +149,9 @@ class MarkReader:
             self._blocks = {}
             self._applied_lsn = leader.applied_lsn
         if block not in self._blocks:
-            self._blocks[block] = by_group(
-                leader.outcomes.marks(block * BLOCK, (block + 1) * BLOCK, for_stories=True)
-            )
+            span = block * self._width, (block + 1) * self._width
+            marks = leader.outcomes.marks(*span, for_stories=True, saved=self._saved.get(block))
+            self._blocks[block] = by_group(marks)
         return self._blocks[block]
 
 
@@ -315,21 +324,20 @@ async def read_failures(leader: Partition, marks: Iterable[Mark]) -> dict[Mark, 
     return await leader.events.in_thread(read) if newest_first else {}
 
 
-async def read_results(
-    leader: Partition, marks: Sequence[Mark], room: int
-) -> dict[Mark, tuple[str | None, int]]:
-    """Read the results of these notes with their sizes. Beyond `room` bytes, keep only the sizes."""
+async def read_results(leader: Partition, marks: list[Mark]) -> dict[Mark, str | None]:
+    """Read the result of the first note, and of as many others as fit. A deleted one is None."""
 
-    def read() -> dict[Mark, tuple[str | None, int]]:
-        found = {}
-        left = room
-        for mark, note, _ in read_notes(leader, marks):
-            nbytes = len(note.result.encode())
-            found[mark] = note.result if nbytes <= left else None, nbytes
-            left -= nbytes if nbytes <= left else 0
+    def read() -> dict[Mark, str | None]:
+        found: dict[Mark, str | None] = dict.fromkeys(marks)
+        ordered = [marks[0], *sorted(marks[1:], key=lambda mark: mark.lsn)]
+        nbytes = 0
+        for mark, note, _ in read_notes(leader, ordered):
+            found[mark] = note.result
+            if (nbytes := nbytes + len(note.result)) > _RESULT_BYTES:
+                return {one: found[one] for one in ordered[: ordered.index(mark) + 1]}
         return found
 
-    return await leader.events.in_thread(read) if marks else {}
+    return await leader.events.in_thread(read)
 
 
 def failures_among(marks: Iterable[Mark]) -> list[Mark]:

@@ -15,6 +15,7 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
+from chronosdb.node.fired.locating import is_readable
 from chronosdb.node.fired.outcomes import MarkReader, letter_of, settled_state, status_of
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
@@ -80,7 +81,7 @@ async def _place(leader: Partition, jobs: Sequence[FailedJob]) -> list[_Placed]:
     offsets = [
         offset
         for offset in sorted({job.offset for job in jobs})
-        if offset < leader.end_offset and leader.is_stored(offset) and leader.may_show(offset)
+        if is_readable(leader, offset)
         if event_state(leader.timers, offset) is EventState.FIRED
     ]
     events: dict[int, tuple[bytes, bytes | None]] = {}

@@ -16,11 +16,13 @@ import numpy as np
 import trio
 from msgspec.structs import replace
 
+from chronosdb.common.gathering import Gatherer
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
 from chronosdb.node.fired.attempts import read_attempts
 from chronosdb.node.fired.dead_letters import retry_id
 from chronosdb.node.fired.holders import Holders
+from chronosdb.node.fired.locating import Located, ids_of, in_memory, is_readable, locate
 from chronosdb.node.fired.outcomes import (
     MarkReader,
     OutcomeReader,
@@ -42,6 +44,7 @@ from chronosdb.node.partition.reading.fetcher import READ_BYTES
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.firing import Firing
 from chronosdb.node.partition.stored.reader import Slice
+from chronosdb.node.partition.stored.records import FailureNote
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.outcomes import FAILURES_KEPT, Mark
@@ -59,6 +62,8 @@ from chronosdb.wire.messages import REDRIVE_GROUP
 from chronosdb.wire.statuses import FAILURES
 
 NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
+#: The most stories that share a read.
+GATHERED: Final = 128
 #: How often a story follows a dead letter that was retried and failed again.
 _RETRIED_LETTERS_MAX: Final = 32
 #: The groups that a story goes through before other tasks get a turn.
@@ -91,38 +96,59 @@ class Stories:
         self._broker = broker
         self._consumers = consumers
         self._clock = clock
+        self._located = Gatherer(locate, GATHERED, trio.Event, trio.lowlevel.checkpoint)
+        self._results = Gatherer(read_results, GATHERED, trio.Event, trio.lowlevel.checkpoint)
         broker.router.serve(FindLetter, _find_letter, INTERNAL)
 
-    async def find(self, leader: Partition, request: m.GetStory) -> Found | None:
-        """Look up the event that a request names."""
-        if request.offset is None:
-            return await leader.read(leader.find, request.message_id)
-        if request.message_id in await ids_at(leader, request.offset):
-            return await leader.read(leader.find_at, request.offset)
-        return None
+    async def find(
+        self, leader: Partition, request: m.GetStory, firing: Firing | None = None
+    ) -> tuple[Found, Located] | None:
+        """Look up the event that a request names. A caller may know its `firing`."""
+        found = None
+        if (offset := request.offset) is None:
+            if (found := await leader.read(leader.find, request.message_id)) is None:
+                return None
+            offset = found.offset
+        if not is_readable(leader, offset):
+            return None
+        located = in_memory(leader, offset, firing) or await self._located.get(leader, offset)
+        if not (leader.may_show(offset) and request.message_id in ids_of(located.event)):
+            return None
+        if (firing := located.firing or firing) is not None:
+            is_old = found is not None and found.is_old
+            return Found(EventState.FIRED, offset, firing.due_ms, is_old), located._replace(
+                firing=firing
+            )
+        found = found or await leader.read(leader.find_at, offset)
+        return found, Located(located.event, await _firing(leader, found))
 
     async def story(
         self,
         leader: Partition,
         request: m.GetStory,
-        offset: int | None = None,
         firing: Firing | None = None,
+        notes: Sequence[FailureNote] = (),
     ) -> m.StoryReply:
-        """Return an event with its outcomes. A caller may know its `offset` and its `firing`."""
-        found = await self.find(
-            leader, request if offset is None else replace(request, offset=offset)
-        )
-        if found is None:
+        """Return an event with its outcomes. A caller may know its `firing`, and some results."""
+        if (known := await self.find(leader, request, firing)) is None:
             return m.StoryReply(NO_REQUEST, NO_EVENT)
-        own = await leader.events.one(found.offset)
+        found, (own, firing, saved) = known
         event = encode_event(leader, found, own)
-        if (firing := firing or await _firing(leader, found)) is None:
-            return m.StoryReply(NO_REQUEST, event)
-        names = sorted(leader.groups) if request.group is None else [request.group]
-        room = max(MAX_RESULT_BYTES, _STORY_BYTES - len(event.batch))
-        outcomes = await self._outcomes(leader, names, firing.position, own, room)
-        if not leader.may_show(found.offset):  # Its results may have been blanked meanwhile.
+        outcomes: list[m.GroupOutcome] = []
+        if firing is not None:
+            names = sorted(leader.groups) if request.group is None else [request.group]
+            marks = MarkReader(leader, 1, {firing.position: saved})
+            outcomes, results = await self._outcomes(leader, names, firing.position, own, marks)
+            room = max(MAX_RESULT_BYTES, _STORY_BYTES - len(event.batch))
+            for at, mark in results.items():
+                note = next(filter(mark.is_of, notes), None)
+                text = note.result if note else await self._results.get(leader, mark)
+                outcomes[at] = _with_result(outcomes[at], text, room)
+                room -= outcomes[at].result_bytes if outcomes[at].result_json else 0
+        if not leader.may_show(found.offset):  # It may have been blanked meanwhile.
             return m.StoryReply(NO_REQUEST, NO_EVENT)
+        if firing is None:
+            return m.StoryReply(NO_REQUEST, event)
         is_withdrawn = firing.position in leader.outcomes.withdrawn
         fired_ms = leader.times.to_clock(firing.fired_ms)
         return m.StoryReply(NO_REQUEST, event, firing.position, fired_ms, is_withdrawn, outcomes)
@@ -136,22 +162,21 @@ class Stories:
         return OutcomeReader(leader, holders, self._running, self._clock.instant())
 
     async def _outcomes(
-        self, leader: Partition, names: list[str], position: int, event: Slice, room: int
-    ) -> list[m.GroupOutcome]:
-        """Return a fired event's outcomes in some groups, with up to `room` bytes of results."""
+        self, leader: Partition, names: list[str], position: int, event: Slice, marks: MarkReader
+    ) -> tuple[list[m.GroupOutcome], dict[int, Mark]]:
+        """Return a fired event's outcomes in some groups, and by index the marks of their results."""
         batch = event.stored.batch
         key = batch.key(event.start)
         infos = self._open_groups(leader)
         trails = {}
         holders = Holders(self._consumers, leader)
-        marks = MarkReader(leader)
         for n, name in enumerate(names):
             await _pause(n)
             trails[name] = await self._trail(leader, name, position, key, marks)
             holders.add_all(name, _positions(trails[name].positions[-1:]))
         await holders.inquire()
         reader = OutcomeReader(leader, holders, self._running, self._clock.instant())
-        told = []
+        told: list[tuple[m.GroupOutcome, list[Mark]]] = []
         marked = []
         results = {}
         for n, (name, (positions, letter_state)) in enumerate(trails.items()):
@@ -176,12 +201,11 @@ class Stories:
                 and (noted := deciding_mark(last))
                 and noted.has_result
             ):
-                results[name] = noted
+                results[len(told)] = noted
             is_paused = name in infos and bool(infos[name].paused_ms)
             outcome = replace(outcome, letter_state=letter_state, paused=is_paused)
             told.append((outcome, failures[-FAILURES_KEPT:]))
-        outcomes = await _with_attempts(leader, await _explained(leader, told), trails, marked)
-        return await _with_results(leader, outcomes, results, room) if results else outcomes
+        return await _with_attempts(leader, await _explained(leader, told), trails, marked), results
 
     def _open_groups(self, leader: Partition) -> dict[str, GroupInfo]:
         """Return the topic's groups. Only an open one knows the rates of a former leader's keys."""
@@ -366,7 +390,7 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
 def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply:
     """Build the response to an event lookup: the event, its state and its current due time."""
     batch = event.stored.batch.select([event.start])
-    if found.moved_ms is not None:
+    if found.moved_ms is not None and found.moved_ms != batch.due[0]:
         batch = batch.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
     published_ms = partition.times.to_clock(event.stored.published_at(event.start))
     return m.GetReply(
@@ -376,10 +400,7 @@ def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply
 
 async def ids_at(leader: Partition, offset: int) -> tuple[bytes, ...]:
     """Return the id of the event at an offset, and the original one if it retries a dead letter."""
-    if not (offset < leader.end_offset and leader.is_stored(offset) and leader.may_show(offset)):
-        return ()
-    stored, row, _ = await leader.events.one(offset)
-    return stored.batch.message_id(row), as_published(stored.batch, row)[1].message_id
+    return ids_of(await leader.events.one(offset)) if is_readable(leader, offset) else ()
 
 
 async def _explained(
@@ -393,20 +414,12 @@ async def _explained(
     ]
 
 
-async def _with_results(
-    leader: Partition, outcomes: list[m.GroupOutcome], marks: Mapping[str, Mark], room: int
-) -> list[m.GroupOutcome]:
-    """Add their results to the groups that have `marks`. No success is shown without it (I45)."""
-    results = await read_results(leader, list(marks.values()), room)
-
-    def completed(outcome: m.GroupOutcome) -> m.GroupOutcome:
-        if (mark := marks.get(outcome.group)) is None:
-            return outcome
-        if mark not in results:
-            return with_status(outcome, "unknown")
-        return replace(outcome, result_json=results[mark][0], result_bytes=results[mark][1])
-
-    return list(map(completed, outcomes))
+def _with_result(outcome: m.GroupOutcome, text: str | None, room: int) -> m.GroupOutcome:
+    """Add a result, or only its size if that exceeds `room`. No success is shown without it (I45)."""
+    if text is None:
+        return with_status(outcome, "unknown")
+    nbytes = len(text.encode())
+    return replace(outcome, result_json=text if nbytes <= room else None, result_bytes=nbytes)
 
 
 async def _with_attempts(

@@ -93,11 +93,11 @@ class Watch:
         return self._within(_positions_named(part))
 
     def _fire(self, record: Record) -> None:
-        offsets = records.read_due(record).offsets.tolist()
-        for position, offset in enumerate(offsets, record.position):
+        due = records.read_due(record)
+        for row, offset in enumerate(due.offsets.tolist()):
             for waiter in self._by_offset.get(offset, ()):
-                waiter.firing = Firing(position, record.ts_ms)
-                self.place(waiter, position)
+                waiter.firing = Firing(record.position + row, record.ts_ms, due.due_ms.item(row))
+                self.place(waiter, waiter.firing.position)
                 if waiter.expires_ms < inf:
                     self._tell([waiter], record)
 

@@ -19,6 +19,10 @@ def read_notes(leader: Partition, marks: Iterable[Mark]) -> Iterator[tuple[Mark,
         except OutOfRange:
             continue
         parts = (part for part in records.parts(record) if part.kind == records.Kind.FAILURE)
-        notes = list(map(records.read_failure, parts))[::-1]
+        notes = list(map(records.read_failure, parts))
+        # A record may have the results of many jobs, each in a note of its own.
+        by_job = {(note.group, note.runs): note for note in notes if note.result}
         for mark in alike:
-            yield mark, next(filter(mark.is_of, notes)), record.ts_ms
+            own = by_job.get((mark.group, records.pack_runs([mark[1:3]])))
+            note = own if own and mark.has_result else next(filter(mark.is_of, reversed(notes)))
+            yield mark, note, record.ts_ms

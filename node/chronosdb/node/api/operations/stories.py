@@ -7,6 +7,7 @@ from chronosdb.node.api.leader_requests import on_leader
 from chronosdb.node.broker.router import CLIENT
 from chronosdb.node.fired.finished import find_failures, read_statuses
 from chronosdb.node.fired.reports import check_report
+from chronosdb.node.fired.results import get_results
 from chronosdb.node.fired.tallying import tally
 from chronosdb.node.fired.withdrawing import kafka_groups
 from chronosdb.node.partition.partition import Partition
@@ -37,6 +38,13 @@ async def _locate_job(_: Backend, leader: Partition, request: m.LocateJob) -> m.
 @on_leader("get", m.Get, Action.READ, CLIENT)
 async def _get(_: Backend, leader: Partition, request: m.Get) -> m.GetReply:
     return await events.get(leader, request)
+
+
+@on_leader("get_results", m.GetResults, Action.READ)
+async def _get_results(backend: Backend, leader: Partition, request: m.GetResults) -> m.GotResults:
+    if request.group in kafka_groups(backend.broker, leader):  # An offset tells of no success.
+        return m.GotResults(NO_REQUEST, [None] * len(request.jobs))
+    return await get_results(leader, request)
 
 
 @on_leader("get_many", m.GetMany, Action.READ)

@@ -39,7 +39,7 @@ _STEP_RUNS: Final = 1024
 class Fetcher:
     """Reads one partition's events, and hides the contents of erased ones.
 
-    Only `cached` and `reader` do not hide them. The async methods raise OutOfRange if the first
+    Only `cached`, `reader` and `read_pages` do not hide them. The async methods raise OutOfRange if the first
     event is not stored, CorruptRecord if it is corrupt, and LogClosed after the partition has
     stopped.
     """
@@ -225,6 +225,10 @@ class Fetcher:
                 fires = self.reader().fires(firing.position, end)
                 found |= await self.in_thread(partial(take_nearby, fires, wanted))
         return found
+
+    def read_pages(self, offsets: Int64s) -> list[Page]:
+        """Do as `pages` in the caller's thread, without hiding erased events."""
+        return self._lookup.read(self.reader(), offsets, READ_BYTES)
 
     async def give_way(self) -> None:
         """Let other tasks run. For heavy work, also wait for the turn of its next step."""

@@ -22,10 +22,11 @@ _NEARBY_RECORDS: Final = 8
 
 
 class Firing(NamedTuple):
-    """The position that an event got when it fired, and the time."""
+    """The position that an event got when it fired, the time, and its due time then."""
 
     position: int
     fired_ms: int
+    due_ms: int
 
 
 def search(
@@ -60,9 +61,10 @@ def take_nearby(fires: Iterable[Fired], wanted: set[int]) -> dict[int, Firing]:
         offsets = fired.due.offsets.tolist()
         if hits := wanted.intersection(offsets):
             wanted -= hits
-            for position, offset in enumerate(offsets, fired.start):
+            for row, offset in enumerate(offsets):
                 if offset in hits:
-                    found[offset] = Firing(position, fired.fired_ms)
+                    due_ms = fired.due.due_ms.item(row)
+                    found[offset] = Firing(fired.start + row, fired.fired_ms, due_ms)
         if not wanted or count >= _NEARBY_RECORDS * (1 + len(found)):
             break
     return found
@@ -104,5 +106,7 @@ def _scan(log: Log, lsn: int, offset: int, end: int) -> Iterator[Firing | None]:
 
 
 def _within(record: Record, offset: int) -> Firing | None:
-    rows = np.flatnonzero(records.read_due(record).offsets == offset)
-    return Firing(record.position + rows.item(0), record.ts_ms) if len(rows) else None
+    due = records.read_due(record)
+    for row in np.flatnonzero(due.offsets == offset).tolist():
+        return Firing(record.position + row, record.ts_ms, due.due_ms.item(row))
+    return None

@@ -13,7 +13,7 @@ A job that is run again keeps its marks. Only those after its last rerun decide 
 """
 
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -161,6 +161,13 @@ def by_group(marks: Iterable[Mark]) -> dict[str, list[Mark]]:
     return groups
 
 
+class SavedRows(NamedTuple):
+    """Rows from the store, and how many checkpoints had ended before they were read."""
+
+    checkpoints: int
+    rows: dict[bytes, bytes]
+
+
 class _Head(msgspec.Struct, frozen=True, array_like=True):
     created_at: dict[str, tuple[int, int]]
     withdrawn: bytes
@@ -175,8 +182,9 @@ _decode_head: Final = msgspec.msgpack.Decoder(_Head).decode
 class Outcomes(View):
     """The outcomes of one partition's fired events."""
 
-    def __init__(self, store: KeyValue) -> None:
+    def __init__(self, store: KeyValue, end_position: Callable[[], int]) -> None:
         self._store = store
+        self._end_position = end_position
         self.clear()
 
     def clear(self) -> None:
@@ -194,8 +202,12 @@ class Outcomes(View):
         self._fresh: dict[int, dict[bytes, bytes]] = {}
         self._writing: dict[int, dict[bytes, bytes]] = {}
         self._trimmed = 0
+        self._checkpoints = 0
+        #: No row marks a position from the first on, and no saved row one from the second on.
+        self._marked_end = self.saved_end = 0
 
     def load(self, lsn: int, /) -> None:
+        self._marked_end = self.saved_end = self._end_position()
         if (raw := self._store.get(_HEAD)) is not None:
             head = _decode_head(raw)
             self._created_at = head.created_at
@@ -293,6 +305,7 @@ class Outcomes(View):
                 runs.append([position, position + 1, tag])
         name = body.group.encode()
         for start, stop, tag in runs:
+            self._marked_end = max(self._marked_end, stop)
             key = _ATTEMPT_ROWS + _KEY.pack(stop - 1, tag) + bytes([start % BLOCK]) + name
             self._fresh.setdefault(start // BLOCK, {})[key] = _VALUE.pack(start, record.lsn)
 
@@ -332,6 +345,7 @@ class Outcomes(View):
         name = group.encode()
         prefix = _ROWS if tag < _JOB_TAG else _JOB_ROWS
         for start, stop in runs:
+            self._marked_end = max(self._marked_end, stop)
             at = max(start, first)
             while at < stop:
                 block = at // BLOCK
@@ -349,21 +363,36 @@ class Outcomes(View):
         resets = self._resets.get(group)
         return position < self.start_of(group) if resets is None else position in resets.skipped
 
+    def saved_rows(self, start: int, stop: int, *, for_stories: bool = True) -> SavedRows:
+        """Read the saved rows that `marks` needs for a range. Any thread may call this."""
+        saved = SavedRows(self._checkpoints, {})
+        if start < self.saved_end:
+            end = stop + -stop % BLOCK
+            for prefix in (_ROWS, _ATTEMPT_ROWS, _JOB_ROWS) if for_stories else (_ROWS,):
+                # Each of the last kind has only one position.
+                bound = _row_key(stop if prefix == _JOB_ROWS else end, prefix)
+                saved.rows.update(self._store.scan(_row_key(start, prefix), bound))
+        return saved
+
     def marks(
-        self, start: int, stop: int, *, of_all: bool = False, for_stories: bool = False
+        self,
+        start: int,
+        stop: int,
+        *,
+        of_all: bool = False,
+        for_stories: bool = False,
+        saved: SavedRows | None = None,
     ) -> list[Mark]:
         """Return how the positions `[start, stop)` failed or were settled without an ack.
 
         The oldest mark comes first. Marks from before a group's last reset are left out, unless
         `of_all` is set. With `for_stories`, those count that no reset has undone, and so do the
-        marks of attempts and of all notes.
+        marks of attempts and of all notes. This reads the store, unless `saved` is still current.
         """
-        blocks = range(start // BLOCK, (stop - 1) // BLOCK + 1)
-        rows: dict[bytes, bytes] = {}
-        for prefix in (_ROWS, _ATTEMPT_ROWS, _JOB_ROWS) if for_stories else (_ROWS,):
-            bounds = _row_key(start, prefix), _row_key(blocks.stop * BLOCK, prefix)
-            rows.update(self._store.scan(*bounds))
-        for block in blocks:
+        if saved is None or saved.checkpoints != self._checkpoints:
+            saved = self.saved_rows(start, stop, for_stories=for_stories)
+        rows = saved.rows.copy()
+        for block in range(start // BLOCK, (stop - 1) // BLOCK + 1):
             rows |= self._writing.get(block, {}) | self._fresh.get(block, {})
         found = []
         begin = _KEY.pack(start, 0)
@@ -391,6 +420,7 @@ class Outcomes(View):
         assert not self._writing
         first = cut.first_position
         self._writing, self._fresh = self._fresh, {}
+        self.saved_end = self._marked_end
         parts = list(self._writing.values())
         self._is_head_changed |= self.early.drop_before(first)
         if self.withdrawn.remove(0, first) or self._is_head_changed:
@@ -411,6 +441,7 @@ class Outcomes(View):
     def end_checkpoint(self) -> None:
         """Free the rows that the checkpoint has saved."""
         self._writing = {}
+        self._checkpoints += 1
 
 
 def _tag_of(note: records.FailureNote) -> int:

@@ -184,7 +184,7 @@ class PartitionState:
         self.groups = add(b"group:", lambda rows: Groups(rows, hidden))
         self.outbox = add(_OUTBOX, EffectOutbox)
         self.producers = add(b"producers", lambda rows: Producers(rows, log, self.outbox))
-        self.outcomes = add(b"outcome:", Outcomes)
+        self.outcomes = add(b"outcome:", lambda rows: Outcomes(rows, lambda: log.next_position))
         self.carried = add(b"carried:", lambda rows: CarryIndex(rows, log))
         self.kept = add(b"kept", lambda rows: KeptIndex(rows, log))
         self.erasures = add(erasures.PREFIX, erasures.Erasures)
