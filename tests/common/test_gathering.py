@@ -52,7 +52,8 @@ async def test_an_error_reaches_only_the_caller_of_its_key():
 
 
 @pytest.mark.parametrize("cancelled", [{0, 1}, {1, 2}, {0, 2}])
-async def test_a_cancelled_caller_holds_up_no_other(autojump_clock, cancelled):
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_cancelled_caller_holds_up_no_other(cancelled):
     async def read(_, keys):
         await trio.sleep(1)
         return dict.fromkeys(keys, True)

@@ -212,6 +212,8 @@ class Model:
         self._split_at = None
         self.groups = {}
         self.letters = []
+        #: When each fired event was last seen to be unfinished in some group.
+        self._ends = {}
         self.max_pending = 0
         #: Committed effects that wait for `max_pending`.
         self.effects = deque()
@@ -258,7 +260,8 @@ class Model:
 
     def may_be_found(self, message_id):
         """Tell whether an id has an old event that a lookup may find or miss; see the README."""
-        return any(
+        late = (one for one in self.events if one.content.id == message_id and one.state == "fired")
+        return any(map(self._has_ended_lately, late)) or any(
             one.content.id == message_id
             and (one.is_shadowed or not self._is_recent(one))
             and (outcome.lingers or outcome.state in UNFINISHED or one.withdrawn)
@@ -313,6 +316,13 @@ class Model:
 
     def _is_reserved(self, event):
         return event.state == "pending" or self.now - event.published < self.settings.window
+
+    def _has_ended_lately(self, event):
+        """Tell whether an event fired before the dedup window, and one up to it ended inside that."""
+        return not self._is_recent(event) and any(
+            other.position <= event.position and self.now - ended <= self.settings.window
+            for other, ended in self._ends.items()
+        )
 
     def _is_recent(self, event):
         return self.now - event.ended < self.settings.window
@@ -1063,6 +1073,7 @@ class Model:
         for event in self._unmet:  # No pass runs during a jump.
             event.needed_until = self.now + hours + self.settings.window
         self.now += hours
+        self._note_unfinished()
         for group in self.groups.values():
             group.served.clear()
         self._fire()
@@ -1080,9 +1091,16 @@ class Model:
                 self.ack(group, events[0])
             lines = {(event.partition, event.key) for event in self.deliverable(group)}
             group.overtaken = {line: n for line, n in group.overtaken.items() if line in lines}
+        self._note_unfinished()
         for event in self.events if self.settings.cleanup != "keep" else ():
             event.removable = event.removable or self._may_remove(event)
         return posted
+
+    def _note_unfinished(self):
+        for group in self.groups.values():
+            for event, outcome in group.outcomes.items():
+                if outcome.state in UNFINISHED or self._ends.get(event) is None:
+                    self._ends[event] = self.now
 
     def may_be_kept(self, event, key):
         """Tell whether a compaction may have put a key's event out of a withdrawal's reach."""

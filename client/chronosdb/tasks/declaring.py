@@ -29,6 +29,8 @@ from chronosdb.wire.zones import zone_name
 
 #: How long a new topic keeps the jobs that have ended, with their results.
 _RETENTION: Final = "7d"
+#: The settings that a dead-letter topic takes from its topic, so that handled letters go too.
+_KEEPING: Final = ("retention_ms", "dedup_window_ms")
 
 
 async def create_topic(db: Client, task: Declaration) -> TopicInfo:
@@ -64,8 +66,11 @@ async def declare(
         if task.topic in served and (cron := task.options.get("cron")):
             await _apply_schedule(db, task, cron)
         if (letters := task.topic + SUFFIX) in served and letters not in topics:
-            with _needs_administer(f"create {letters}", ["topic", "create", letters], {}):
-                await db.create_topic(letters, topic.partitions, exist_ok=True)
+            kept: dict[str, int] = {
+                name: topic.settings[name] for name in _KEEPING if name in topic.settings
+            }
+            with _needs_administer(f"create {letters}", ["topic", "create", letters], kept):
+                await db.create_topic(letters, topic.partitions, exist_ok=True, **kept)  # type: ignore[arg-type]
 
     await each(declare_task, list(tasks.values()))
     timed = {topic for topic, task in tasks.items() if task.options.get("cron")}

@@ -345,8 +345,9 @@ async def test_a_group_created_during_a_pass_gets_every_retained_event(node, cli
     await client.ack(held)
     assert [d.offset for d in await all_of(client, "early")] == list(range(1, 24))
     await client.reconnect()
+    await days(node, client, 2)  # Retention counts from the acks.
     with node.threads.held("drop_before"):
-        await node.advance(DAY_MS)
+        await node.advance(2 * DAY_MS)
         await client.reconnect()
         await node.wait(100)
         assert first_offset(node) == 0

@@ -29,6 +29,7 @@ from chronosdb.node.broker.topic_rules import (
 )
 from chronosdb.node.controller.topic_updates import (
     DURABILITY,
+    RETENTION,
     align_dead_letter_topic,
     update_topic,
 )
@@ -381,14 +382,15 @@ class Broker:
         """Return a dead-letter topic, creating it if necessary.
 
         An existing topic is accepted with any partitions and settings. A new one inherits the
-        durability settings of its source topic.
+        durability and the retention of its source topic.
         """
         try:
             return self.topic(name)
         except NotFound:
             source = self._metadata.view.topics.get(name.removesuffix(SUFFIX))
-            inherited = {} if source is None or self._standalone else source.settings
-            settings = {key: inherited[key] for key in DURABILITY if key in inherited}
+            inherited = {} if source is None else source.settings
+            keys = RETENTION if self._standalone else (*DURABILITY, *RETENTION)
+            settings = {key: inherited[key] for key in keys if key in inherited}
             # Pass it as a default: an explicit setting would be rejected while a node is down.
             replicas = settings.pop("replication", 0)
             command = CreateTopic(name, 1, settings)

@@ -19,6 +19,8 @@ from chronosdb.wire.letters import SUFFIX
 
 #: The settings that a dead-letter topic inherits. A higher value is always more durable.
 DURABILITY: Final = ("replication", "min_insync", "acks")
+#: It inherits these together, so that a handled letter does not outlast its job.
+RETENTION: Final = ("retention_ms", "dedup_window_ms")
 
 
 async def update_topic(
@@ -46,14 +48,15 @@ async def update_topic(
     if validate is not None:
         validate(settings)
     await _replace_settings(metadata, topic, settings)
-    if {*changes, *reset} & {*DURABILITY}:
+    if {*changes, *reset} & {*DURABILITY, *RETENTION}:
         await align_dead_letter_topic(metadata, topic)
 
 
 async def align_dead_letter_topic(metadata: Metadata, before: TopicInfo) -> None:
-    """Copy a topic's updated durability settings to its dead-letter topic.
+    """Copy a topic's updated durability and retention to its dead-letter topic.
 
-    `before` is the topic before the update. Stricter settings of the dead-letter topic are kept.
+    `before` is the topic before the update. The dead-letter topic keeps a stricter durability, and a
+    retention of its own.
     """
     topics = metadata.view.topics
     source = topics.get(before.name)
@@ -67,6 +70,9 @@ async def align_dead_letter_topic(metadata: Metadata, before: TopicInfo) -> None
             settings.pop(key, None)
             if key in source.settings:
                 settings[key] = source.settings[key]
+    if all(settings.get(key) == before.settings.get(key) for key in RETENTION):
+        settings = {key: value for key, value in settings.items() if key not in RETENTION}
+        settings |= {key: source.settings[key] for key in RETENTION if key in source.settings}
     if settings.get("min_insync", 1) > settings.get("replication", 1):
         settings["replication"] = settings["min_insync"]
     await _replace_settings(metadata, letters, settings)

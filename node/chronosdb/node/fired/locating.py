@@ -3,7 +3,7 @@
 A job that has just fired is found in memory. Any number of others take one hand-off to a thread.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, islice
 from typing import Final, NamedTuple
 
@@ -30,9 +30,10 @@ class Located(NamedTuple):
     saved: SavedRows | None = None
 
 
-def is_readable(leader: Partition, offset: int) -> bool:
-    """Tell whether an offset has an event that is committed, stored and not erased."""
-    return offset < leader.end_offset and leader.is_stored(offset) and leader.may_show(offset)
+async def readable(leader: Partition, offsets: Iterable[int]) -> list[int]:
+    """Return, in order, those offsets whose events are committed, stored and not erased."""
+    known = sorted({one for one in offsets if one < leader.end_offset and leader.may_show(one)})
+    return await leader.read(lambda: list(filter(leader.is_stored, known)))
 
 
 def ids_of(event: Slice) -> tuple[bytes, ...]:

@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
-from chronosdb.node.fired.locating import is_readable
+from chronosdb.node.fired.locating import readable
 from chronosdb.node.fired.outcomes import MarkReader, letter_of, settled_state, status_of
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
@@ -80,8 +80,7 @@ async def _place(leader: Partition, jobs: Sequence[FailedJob]) -> list[_Placed]:
     """Find the positions and keys of those jobs that are stored under their ids."""
     offsets = [
         offset
-        for offset in sorted({job.offset for job in jobs})
-        if is_readable(leader, offset)
+        for offset in await readable(leader, (job.offset for job in jobs))
         if event_state(leader.timers, offset) is EventState.FIRED
     ]
     events: dict[int, tuple[bytes, bytes | None]] = {}

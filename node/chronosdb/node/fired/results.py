@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from itertools import groupby
 from typing import Final
 
-from chronosdb.node.fired.locating import Located, is_readable, locate
+from chronosdb.node.fired.locating import Located, locate, readable
 from chronosdb.node.fired.outcomes import deciding_mark, read_results, settled_state, status_of
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark
@@ -17,7 +17,7 @@ _READS: Final = 8
 
 async def get_results(leader: Partition, request: m.GetResults) -> m.GotResults:
     """Serve a `GetResults`, for a group that is no Kafka group."""
-    left = sorted({offset for _, offset in request.jobs if is_readable(leader, offset)})
+    left = await readable(leader, (offset for _, offset in request.jobs))
     named = set(request.jobs)
     succeeded: dict[int, Mark | None] = {}
     for _ in range(_READS):

@@ -22,7 +22,7 @@ from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
 from chronosdb.node.fired.attempts import read_attempts
 from chronosdb.node.fired.dead_letters import retry_id
 from chronosdb.node.fired.holders import Holders
-from chronosdb.node.fired.locating import Located, ids_of, in_memory, is_readable, locate
+from chronosdb.node.fired.locating import Located, ids_of, in_memory, locate, readable
 from chronosdb.node.fired.outcomes import (
     MarkReader,
     OutcomeReader,
@@ -109,7 +109,7 @@ class Stories:
             if (found := await leader.read(leader.find, request.message_id)) is None:
                 return None
             offset = found.offset
-        if not is_readable(leader, offset):
+        if not await readable(leader, [offset]):
             return None
         located = in_memory(leader, offset, firing) or await self._located.get(leader, offset)
         if not (leader.may_show(offset) and request.message_id in ids_of(located.event)):
@@ -400,7 +400,7 @@ def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply
 
 async def ids_at(leader: Partition, offset: int) -> tuple[bytes, ...]:
     """Return the id of the event at an offset, and the original one if it retries a dead letter."""
-    return ids_of(await leader.events.one(offset)) if is_readable(leader, offset) else ()
+    return ids_of(await leader.events.one(offset)) if await readable(leader, [offset]) else ()
 
 
 async def _explained(

@@ -91,7 +91,7 @@ class Found:
     offset: int
     #: The time to which it was rescheduled, if it was.
     moved_ms: int | None
-    #: Whether it is beyond the dedup window, and found only because it is unfinished.
+    #: Whether it is beyond the dedup window, and found only because it is unfinished or has ended late.
     is_old: bool = False
 
 
@@ -756,7 +756,9 @@ class Partition:
         """Do as `find` for many ids, with few reads. Return the events by the index of their id."""
         state = self._state
         recent = state.dedup.find(ids) or [None] * len(ids)
-        known = enumerate(self._with_old(ids, recent))
+        lately = state.dedup.find_lingering([ids[i] for i, at in enumerate(recent) if at is None])
+        newest = list(map(lately.get, ids, recent)) if lately else recent
+        known = enumerate(self._with_old(ids, newest))
         offsets = {i: at for i, at in known if at is not None and state.may_show(at)}
         moved_ms = state.timers.dues_of(list(offsets.values())) if offsets else {}
         return {

@@ -84,6 +84,7 @@ def may_delete(
     carried_bytes: int = 0,
     old_lsn: int = 0,
     deleted_below: int = 0,
+    is_held: Callable[[SegmentInfo], bool] = lambda _: False,
 ) -> Sequence[SegmentInfo]:
     """Return the oldest segments that exceed the retention limits and are no longer needed.
 
@@ -92,13 +93,14 @@ def may_delete(
 
     `carried_bytes` is the size of the pending events copied out of expired segments. It does not
     count towards the size limit. Records below `old_lsn` count as too old whatever their
-    timestamps, and so do the positions below `deleted_below`.
+    timestamps, and so do the positions below `deleted_below`. A segment that `is_held` is not old.
     """
     total = segments[-1].end.lsn - segments[0].start.lsn - carried_bytes
     for count, segment in enumerate(segments[:-1]):
         is_old = limits.ms and (
             segment.end.ts_ms <= now_ms - limits.ms or segment.end.lsn <= old_lsn
         )
+        is_old = is_old and not is_held(segment)
         is_over_size = limits.nbytes and total > limits.nbytes
         is_needed = segment.end.lsn > window_lsn or segment.end.position > position
         is_deleted = segment.start.position < deleted_below >= segment.end.position
@@ -329,7 +331,10 @@ class LogTrimmer:
         if start_lsn >= stop_lsn or not (is_large or is_old or is_big):
             return False
         if not is_large and await read_retrying(
-            lambda: bool(self._expired(now_ms, last.end.position)) and not self._deletable(now_ms)
+            lambda: (
+                bool(self._expired(now_ms, last.end.position, self._holder(now_ms)))
+                and not self._deletable(now_ms)
+            )
         ):
             return False  # Small segments would pile up behind the one that a group pins.
         if await self._threads.run(sealing.has_news, self._log, start_lsn, stop_lsn):
@@ -347,7 +352,7 @@ class LogTrimmer:
         if required_group is not None and required_group not in self._state.groups:
             return ()
         self._committer.observe_time()
-        expired = self._expired(now_ms, self._settled())
+        expired = self._expired(now_ms, self._settled(), self._holder(now_ms))
         if held := self._state.producers.first_lsns().values():
             held_lsn = min(held)
             expired = [segment for segment in expired if segment.end.lsn <= held_lsn]
@@ -358,7 +363,26 @@ class LogTrimmer:
             if unrelayed is None or segment.end.lsn < unrelayed.end_lsn
         ]
 
-    def _expired(self, now_ms: int, position: int) -> Sequence[SegmentInfo]:
+    def _holder(self, now_ms: int) -> Callable[[SegmentInfo], bool]:
+        """Return what tells whether a segment has a job that ended within the retention time.
+
+        A group holds no segment that had expired when the group began. Otherwise, new groups that
+        read everything could keep a log for ever. Nor does a dead letter outlast its handling.
+        """
+        state = self._state
+        limits = self.limits
+        if not limits.ms or limits.required_group is not None:
+            return lambda _: False
+        ends = state.ends.since(state.window_at(now_ms, limits.ms).lsn)
+        holds = [(ends[name], one.since_ms) for name, one in state.groups.items() if name in ends]
+        return lambda segment: any(
+            position < segment.end.position and since_ms <= segment.end.ts_ms + self.min_age_ms
+            for position, since_ms in holds
+        )
+
+    def _expired(
+        self, now_ms: int, position: int, is_held: Callable[[SegmentInfo], bool] = lambda _: False
+    ) -> Sequence[SegmentInfo]:
         """Return the oldest segments that retention may delete.
 
         Consumers are assumed to still need the events from `position` on, in delivery order.
@@ -375,6 +399,7 @@ class LogTrimmer:
             carried_bytes=self._carried_bytes(segments[0].start.lsn),
             old_lsn=self._state.age.older_than(self.limits.ms).lsn,
             deleted_below=self._state.deleted_below,
+            is_held=is_held,
         )
 
     def _carried_bytes(self, start_lsn: int) -> int:

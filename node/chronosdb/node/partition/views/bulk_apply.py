@@ -14,6 +14,7 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.groups import Groups
 from chronosdb.node.partition.views.key_index import KeyIndex
+from chronosdb.node.partition.views.recent_ends import RecentEnds
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.wal import Record
 from chronosdb.wal.record import HEADER_BYTES
@@ -46,7 +47,10 @@ def steps(scan: Iterable[Record], nbytes: int) -> Iterator[list[Record]]:
 class Bulk:
     """The changes of one series of records."""
 
-    def __init__(self, timers: Timers, dedup: DedupIndex, groups: Groups, keys: KeyIndex) -> None:
+    def __init__(
+        self, timers: Timers, dedup: DedupIndex, groups: Groups, keys: KeyIndex, ends: RecentEnds
+    ) -> None:
+        self._ends = ends
         self._timers = timers
         self._dedup = dedup
         self._groups = groups
@@ -62,7 +66,7 @@ class Bulk:
 
         That is the last at the latest.
         """
-        span_end_ms = self._dedup.endings.span_end_ms
+        span_end_ms = self._dedup.span_end_ms
         for index in range(first, len(step) - 1):
             record = step[index]
             kind = record.kind
@@ -72,6 +76,7 @@ class Bulk:
                 self._fires.append(record)
             elif kind == _SETTLE and not (body := records.read_settle(record)).reason:
                 self._acks.setdefault(body.group, []).append(body.runs)
+                self._ends.note(body.group, body.runs, record)
             elif kind != _PUBLISH or not self._take_publish(record):
                 return index
         return len(step) - 1
@@ -103,7 +108,7 @@ class Bulk:
         if self._fires:
             due = _fired(self._fires)
             self._timers.fire(due)
-            self._dedup.endings.add(due.offsets, self._fires[-1])
+            self._dedup.add_fired(due.offsets, self._fires[-1])
         for name, packed in self._acks.items():
             if (group := self._groups.get(name)) is not None:
                 for start, stop in _joined(packed):

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 import numpy as np
 
+from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.endings import Endings
 from chronosdb.node.partition.views.id_catalog import Catalog, Retained
@@ -29,11 +30,12 @@ from chronosdb.node.partition.views.id_table import (
 )
 from chronosdb.node.runtime.disk.loop_reads import once
 from chronosdb.sched import CorruptStateError, PendingSet
-from chronosdb.wal import KeyValue
+from chronosdb.wal import KeyValue, Record
 
 #: The key of the catalog, and the prefix of the tables' keys.
 _TABLES: Final = b"ids:"
 _ENDINGS: Final = b"ended:"
+_LINGERING: Final = b"lingers:"
 #: Ids hashed per call, which holds the GIL for about half a millisecond.
 _HASH_BATCH: Final = 4096
 #: Ids searched at a time. Each that is found may hold a block of 4.5 KiB in memory meanwhile.
@@ -68,6 +70,8 @@ class DedupIndex(View):
         still holds the event at an offset. `moved` returns the offsets that a split has moved away.
         """
         self.endings = Endings(store.namespaced(_ENDINGS))
+        #: The firings of a longer window, which only lookups use; see `PartitionState.known_from`.
+        self.lingering = Endings(store.namespaced(_LINGERING))
         self._is_stored = is_stored
         self._tables = store.namespaced(_TABLES)
         self._pending = pending
@@ -77,6 +81,7 @@ class DedupIndex(View):
 
     def clear(self) -> None:
         self.endings.clear()
+        self.lingering.clear()
         #: Applied since the last checkpoint began.
         self._fresh: dict[bytes, int] = {}
         #: Being written by the running checkpoint; dropped once they are in the store.
@@ -93,6 +98,7 @@ class DedupIndex(View):
     def load(self, _lsn: int, /) -> None:
         """Load the last checkpoint, whose pending events must be loaded already."""
         self.endings.load()
+        self.lingering.load()
         catalog = _decode_catalog(self._tables.get(b"") or b"")
         if catalog.legacy is not None:
             raise CorruptStateError("an earlier version has not finished converting its ids")
@@ -124,6 +130,23 @@ class DedupIndex(View):
         self._fresh.update(offsets)
         if offsets and (highest := max(offsets)) > self._highest_unsaved:
             self._highest_unsaved = highest
+
+    def add_fired(self, offsets: Int64s, record: Record) -> None:
+        """Note the events that a record fires."""
+        self.endings.add(offsets, record)
+        self.lingering.add(offsets, record)
+
+    @property
+    def span_end_ms(self) -> int:
+        """FIRE records before this time may be added as one, with the last of them."""
+        return min(self.endings.span_end_ms, self.lingering.span_end_ms)
+
+    def find_lingering(self, ids: Sequence[bytes]) -> dict[bytes, int]:
+        """Look up ids that `find` no longer knows, but whose jobs may have ended lately."""
+        if not ids or self.lingering.window_lsn >= self.endings.window_lsn:
+            return {}
+        found = self._newest(ids).items()
+        return {i: at for i, at in found if at in self.lingering and self._is_stored(at)}
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
         """Look up the offset of each known id. Return None instead of a list if all are new."""
@@ -162,20 +185,28 @@ class DedupIndex(View):
         self._writing, self._fresh = self._fresh, {}
         catalog = _decode_catalog(msgspec.msgpack.encode(self._saved.catalog))
         catalog.highest_id = max(catalog.highest_id, self._highest_unsaved)
-        spans, self._passed_spans = self.endings.begin_checkpoint(cut.window_lsn)
+        spans: list[tuple[bytes, bytes]] = []
+        self._passed_spans = []
+        lingering_lsn = min(cut.window_lsn, self.lingering.window_lsn)
+        for prefix, (rows, passed) in (
+            (_ENDINGS, self.endings.begin_checkpoint(cut.window_lsn)),
+            (_LINGERING, self.lingering.begin_checkpoint(lingering_lsn)),
+        ):
+            spans += ((prefix + key, value) for key, value in rows)
+            self._passed_spans += map(prefix.__add__, passed)
         start = max(cut.expired_offset, catalog.retained_from)
         retained = self._retained(catalog.retained_from if cut.keeps_ids else start)
         if cut.keeps_ids:
             retained.older.add_all(self._saved.retained.older)
         self._next = _Saved(catalog, retained, {})
-        puts = chain(self._rows(self._moved()), ((_ENDINGS + key, value) for key, value in spans))
+        puts = chain(self._rows(self._moved()), spans)
         return Changes(puts, self._garbage())
 
     def _garbage(self) -> Iterator[bytes]:
         """Yield the keys that earlier checkpoints have replaced. Does blocking I/O."""
         catalog = self._saved.catalog
         yield from map(_TABLES.__add__, catalog.garbage())
-        yield from map(_ENDINGS.__add__, self._passed_spans)
+        yield from self._passed_spans
 
     def load_filters(self) -> None:
         """Read the filters that the written checkpoint needs. Does blocking I/O, in any thread."""
@@ -195,6 +226,7 @@ class DedupIndex(View):
     def _retained(self, start: int) -> Retained:
         """Return the events whose ids are kept: all from `start` on, and pending or recent ones."""
         older = self.endings.below(start)
+        older.add_all(self.lingering.below(start))
         older.add_all(self._pending().between(0, start))
         return Retained(start, older)
 

@@ -39,7 +39,7 @@ class Endings:
         #: Applied since the last checkpoint began.
         self._fresh: list[_Span] = []
         self._saved = PendingSet()
-        self._window_lsn = 0
+        self.window_lsn = 0
         #: The highest start that the window has had.
         self.furthest_lsn = 0
         self._rewind()
@@ -88,7 +88,7 @@ class Endings:
 
         They are deleted only by the next checkpoint. Until then, the window may move back again.
         """
-        self._window_lsn = window_lsn
+        self.window_lsn = window_lsn
         self.furthest_lsn = max(self.furthest_lsn, window_lsn)
         if self._passed_lsns and self._passed_lsns[-1] >= window_lsn:
             self._rewind()
@@ -104,7 +104,7 @@ class Endings:
 
     def begin_checkpoint(self, window_lsn: int) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
         """Forget the endings below `window_lsn` for good; return the rows to put and to delete."""
-        if window_lsn != self._window_lsn:
+        if window_lsn != self.window_lsn:
             self.slide(window_lsn)
         self._saved.discard_all(self._passed)
         deletes = list(map(_key, self._passed_lsns))
@@ -119,7 +119,7 @@ class Endings:
 
     def _inside(self) -> list[_Span]:
         """Return the unsaved spans that the window has not passed."""
-        return [span for span in self._fresh if span.last_lsn >= self._window_lsn]
+        return [span for span in self._fresh if span.last_lsn >= self.window_lsn]
 
 
 def _key(lsn: int) -> bytes:

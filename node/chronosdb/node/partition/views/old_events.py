@@ -5,7 +5,7 @@ find them for as long as some group has not settled them (guarantee I38).
 
 Shortly before such an event leaves the window, a checkpoint reads it and stores an *entry*: the
 digest of its id, its position and its offset. An entry stays true for ever, and lookups skip those
-of finished events. Because entries come from the log, they also cover the events that a reset has
+of events that ended before the window. Because entries come from the log, they also cover the events that a reset has
 made unfinished again. While all groups keep up, nothing is read or stored.
 """
 
@@ -13,6 +13,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
+from math import inf
 from typing import Final, NamedTuple
 
 import msgspec
@@ -64,6 +65,8 @@ class OldEvents(View):
         self._carried = carried
         #: Asks for a checkpoint.
         self.on_unsaved: Callable[[], None] = lambda: None
+        #: Events from this position on may have ended inside the window, and so are still found.
+        self.ended_from: int | None = None
         self.clear()
 
     def clear(self) -> None:
@@ -133,15 +136,17 @@ class OldEvents(View):
         return lambda: {one: entries_of(xxh3_128_digest(one)) for one in ids}
 
     def unfinished(self, entries: set[bytes]) -> list[OldEvent]:
-        """Return the unfinished events among an id's entries, the latest first."""
+        """Return the unfinished or lately ended events among an id's entries, the latest first."""
         if not entries:
             return []
         first = self._first_position()
+        late = inf if self.ended_from is None else self.ended_from
         cursors = [group.cursor for group in self._groups.values()]
         return [
             one
             for one in map(_event_of, sorted(entries))
-            if one.position >= first and not all(c.is_settled(one.position) for c in cursors)
+            if one.position >= first
+            if one.position >= late or not all(c.is_settled(one.position) for c in cursors)
         ]
 
     def unread(self, stop: int) -> tuple[PendingSet, bool]:
@@ -195,9 +200,13 @@ class OldEvents(View):
         if self._sweep_from is None and (last := self._saved.max()) is not None:
             cursors = [group.cursor for group in self._groups.values()]
             first = self._first_position()
-            if len(self._saved) > 2 * sum(one.lag(last + 1) - one.lag(first) for one in cursors):
-                spans = [span for one in cursors for span in one.unsettled_spans(first, last + 1)]
-                self._saved.keep_all(_set_of(spans))
+            late = (
+                last + 1 if self.ended_from is None else min(last + 1, max(first, self.ended_from))
+            )
+            needed = sum(one.lag(late) - one.lag(min(first, late)) for one in cursors)
+            if self._saved.count_below(late) > 2 * needed:
+                spans = [span for one in cursors for span in one.unsettled_spans(first, late)]
+                self._saved.keep_all(_set_of([*spans, (late, last + 1)]))
                 self._sweep_from = b""
         if not (self._planned or self._dropped) and self._sweep_from is None:
             return Changes()

@@ -252,11 +252,9 @@ class Outcomes(View):
         self._is_head_changed = True
 
     def apply(self, record: Record, first: int) -> None:
-        """Apply a WITHDRAW, FAILURE or ATTEMPTS record; see `mark` for `first`."""
+        """Apply a WITHDRAW or ATTEMPTS record; see `mark` for `first`."""
         if record.kind == records.Kind.WITHDRAW:
             self.withdraw(record)
-        elif record.kind == records.Kind.FAILURE:
-            self.fail(record, first, record.lsn)
         else:
             self.note_attempts(record, first)
 
@@ -266,9 +264,8 @@ class Outcomes(View):
         for run in records.unpack_runs(record.body):
             self.withdrawn.add(*run)
 
-    def fail(self, record: Record, first: int, lsn: int) -> None:
-        """Apply a FAILURE record, which is or is part of the one at `lsn`; see `mark` for `first`."""
-        note = records.read_failure(record)
+    def fail(self, note: records.FailureNote, record: Record, first: int) -> None:
+        """Apply a note, which is in `record` or in a part of it; see `mark` for `first`."""
         runs = records.unpack_runs(note.runs)
         if note.outcome == "running" and note.worker is not None:
             self.early.add(note.group, Runner(note.worker, note.attempt), runs)
@@ -283,7 +280,7 @@ class Outcomes(View):
             # These rows replace each other, so none may also hold another event's note.
             runs = [(at, at + 1) for run in runs for at in range(*run)]
         detail = _NOTE.pack(note.attempt, record.ts_ms)
-        self.mark(note.group, runs, _tag_of(note), lsn, first, detail=detail)
+        self.mark(note.group, runs, _tag_of(note), record.lsn, first, detail=detail)
 
     def note_attempts(self, record: Record, first: int) -> None:
         """Apply an ATTEMPTS record; see `mark` for `first`."""

@@ -42,13 +42,14 @@ from chronosdb.node.partition.views.outbox import EffectOutbox
 from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.producers import Producers
 from chronosdb.node.partition.views.rebuild import Rebuild
+from chronosdb.node.partition.views.recent_ends import RecentEnds
 from chronosdb.node.partition.views.stored_results import StoredResults
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.runtime.disk.disk_watch import DiskWatch
 from chronosdb.node.runtime.disk.loop_reads import CURRENT
 from chronosdb.sched import CorruptStateError
-from chronosdb.wal import KeyValue, Log, Record
+from chronosdb.wal import CorruptRecord, KeyValue, Log, OutOfRange, Record
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +66,8 @@ _GROUP_KINDS: Final = frozenset(
 _CARRY: Final = Kind.CARRY
 _FIRE: Final = Kind.FIRE
 _PUBLISH: Final = Kind.PUBLISH
+#: The reasons for which a job ends. With the others, it never was one of its group's.
+_ENDS: Final = frozenset(SettleReason) - {SettleReason.PURGED, SettleReason.MOVED}
 _SAVE_EVERY: Final = 16 * 1024 * 1024
 _STEP_BYTES: Final = 256 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
@@ -127,6 +130,7 @@ class PartitionState:
         "carried",
         "dedup",
         "deleted_below",
+        "ends",
         "epoch",
         "epochs",
         "erasures",
@@ -174,14 +178,14 @@ class PartitionState:
         self._views: list[tuple[bytes, View]] = []
         add = self._add_view
         reserve = partial(memory.dedup.reserve, log_id)
-        timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
-        self.timers = timers
+        self.timers = timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
         is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
         self.hidden = hidden = add(b"moved", HiddenEvents)
         sources = lambda: timers.pending, reserve, is_stored, lambda: hidden.offsets
         self.dedup = add(b"", lambda rows: DedupIndex(rows, *sources))
         self.results = add(_RESULTS, StoredResults)
         self.groups = add(b"group:", lambda rows: Groups(rows, hidden))
+        self.ends = add(b"ends:", lambda rows: RecentEnds(rows, lambda: log.start_lsn))
         self.outbox = add(_OUTBOX, EffectOutbox)
         self.producers = add(b"producers", lambda rows: Producers(rows, log, self.outbox))
         self.outcomes = add(b"outcome:", lambda rows: Outcomes(rows, lambda: log.next_position))
@@ -259,7 +263,7 @@ class PartitionState:
         """Apply the next records. For small ones, this is several times as quick as `apply`."""
         first = 0
         while first < len(step):
-            bulk = Bulk(self.timers, self.dedup, self.groups, self.keys)
+            bulk = Bulk(self.timers, self.dedup, self.groups, self.keys, self.ends)
             alone = bulk.gather(step, first, self.epoch)
             if alone > first:
                 bulk.apply()
@@ -285,7 +289,7 @@ class PartitionState:
         if record.kind == _FIRE:
             due = value.due if isinstance(value, Fired) else records.read_due(record)
             self.timers.fire(due)
-            self.dedup.endings.add(due.offsets, record)
+            self.dedup.add_fired(due.offsets, record)
         elif record.kind == _PUBLISH:
             self._apply_publish(record, value or decode(record), ids)
         elif record.kind in _GROUP_KINDS:
@@ -308,9 +312,16 @@ class PartitionState:
     ) -> None:
         for part in records.parts(record):
             if part.kind == Kind.FAILURE:  # Its mark must lead to a record that can be read.
-                self.outcomes.fail(part, self.trimmed_position, record.lsn)
+                self._apply_note(part, record)
             else:
                 self._apply_body(part, value, ids)
+
+    def _apply_note(self, part: Record, record: Record) -> None:
+        """Apply a FAILURE record, which is `record` or a part of it."""
+        note = records.read_failure(part)
+        self.outcomes.fail(note, record, self.trimmed_position)
+        if note.outcome:  # A job that was acked early ends only now.
+            self.ends.note(note.group, note.runs, record)
 
     def _apply_to_groups(self, record: Record) -> None:
         """Apply a log record that changes the state of consumer groups.
@@ -324,6 +335,8 @@ class PartitionState:
                 if body.reason and body.reason != SettleReason.MOVED:
                     group = self.groups.get(body.group)
                     self.outcomes.settle(body, record, self.trimmed_position, group)
+                if body.reason in _ENDS:
+                    self.ends.note(body.group, body.runs, record)
                 self.groups.settle(body)
             case Kind.RETRY:
                 self.groups.retry(records.read_retries(record))
@@ -340,6 +353,7 @@ class PartitionState:
                 change = records.read_group(record)
                 self.outcomes.begin_group(change, record.lsn, self.groups.get(change.group))
                 self.groups.apply(change, record.ts_ms)
+                self.ends.forget(change.group)
             case Kind.GROUPS:
                 self.groups.restore(records.read_groups(record))
                 self.rewritten_lsn = record.next_lsn
@@ -362,7 +376,9 @@ class PartitionState:
                 self.results.add(stored.result_id, stored.result)
             case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED | Kind.PRODUCERS | Kind.HOLD:
                 self._apply_to_transactions(record)
-            case Kind.WITHDRAW | Kind.FAILURE | Kind.ATTEMPTS:
+            case Kind.FAILURE:
+                self._apply_note(record, record)
+            case Kind.WITHDRAW | Kind.ATTEMPTS:
                 self.outcomes.apply(record, self.trimmed_position)
             case Kind.START:
                 self.deleted_below = max(self.deleted_below, records.read_log_start(record))
@@ -536,6 +552,31 @@ class PartitionState:
             self._watch.read(read)
         return max(kept[window_ms][1], self.age.older_than(window_ms))
 
+    def known_from(self, window_lsn: int) -> int:
+        """Return the LSN from which on lookups find fired events by their ids. May raise ReadNeeded.
+
+        That is the start of the dedup window, unless an earlier event has ended inside the window.
+        """
+        is_passing = window_lsn > self._log.start_lsn
+        held = min(self.ends.since(window_lsn).values(), default=None) if is_passing else None
+        self.old.ended_from = held
+        if held is None:
+            return window_lsn
+
+        def read() -> None:
+            try:
+                self.ends.oldest = held, self._log.at_position(held).lsn
+            except OutOfRange, CorruptRecord:
+                self.ends.oldest = held, self._log.start_lsn
+
+        # As in `window_at`, a further attempt takes what the first has read.
+        if (reads := CURRENT.reads) is None and self.ends.oldest[0] != held:
+            read()
+        elif reads is not None and self.ends.oldest[0] != held and not reads.get(self.ends):
+            reads[self.ends] = True
+            self._watch.read(read)
+        return min(window_lsn, self.ends.oldest[1])
+
     def slide_window(self, clock_ms: int, window_ms: int) -> None:
         """Move the dedup window so that it ends at `clock_ms`.
 
@@ -546,8 +587,12 @@ class PartitionState:
         self._window_ms = window_ms
         window = self.window_at(clock_ms, window_ms)
         self.dedup.floor = window.offset
-        self.dedup.endings.slide(window.lsn)
+        self._slide_endings(window.lsn)
         self._log.release_files()
+
+    def _slide_endings(self, window_lsn: int) -> None:
+        self.dedup.endings.slide(window_lsn)
+        self.dedup.lingering.slide(self.known_from(window_lsn))
 
     def prepare_checkpoint(self) -> Place:
         """Make the reads that a checkpoint needs, and return the start of its dedup window."""
@@ -556,7 +601,7 @@ class PartitionState:
             # Use applied records only: another leader may truncate the rest.
             window = self.window_at(min(self.applied_clock_ms, self.retention_ms), self._window_ms)
         self._plan_old_events(window)
-        self.dedup.endings.slide(window.lsn)
+        self._slide_endings(window.lsn)
         return window
 
     def _plan_old_events(self, window: Place) -> None:
