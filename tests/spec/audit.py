@@ -162,6 +162,8 @@ async def jobs(world, model):
         is_old = model.now - event.published > model.settings.window
         if is_old and model.settings.cleanup == "compact" and found["status"] == "unknown":
             continue
+        if any(group.outcomes[event].successor for group in model.groups.values()):
+            continue  # Its copy stands for it.
         if "failed" in (found["status"], *endings):
             expect("job's failure", (found["status"], "failed" in endings), ("failed", True))
         if found["status"] == "succeeded":
@@ -171,7 +173,7 @@ async def jobs(world, model):
         for row in table["tasks"]
         for status, count in row["statuses"].items()
     }
-    if not table["more"]:
+    if not (table["more"] or any(one.only_for for one in model.events)):  # A copy counts once.
         expect(
             "table by name", counted, Counter((one.get("task"), one["status"]) for one in listed)
         )

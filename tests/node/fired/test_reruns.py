@@ -5,6 +5,7 @@ import trio
 
 from chronosdb.client import Event
 from chronosdb.node.fired import resolving
+from chronosdb.node.fired.dead_letters import DeadLetters
 from tests.node.fired.letters import ONCE, ids, listed, publish, read
 from tests.support.http_api import Api
 from tests.support.in_process import topic_broker
@@ -209,3 +210,18 @@ async def test_a_hook_gets_only_the_letters_that_are_still_listed(db, action, ex
         async with db.consume("t.dlq", group=group, mode="shared") as letters:
             await trio.sleep(1)
             assert [one.meta["message_id"] for one in await letters.poll(5)] == wanted
+
+
+async def test_jobs_that_went_on_as_copies_count_once(node, db, monkeypatch):
+    monkeypatch.setattr(DeadLetters, "_has_level", False)  # As in 0.12.0.
+    *again, left = await publish(db, 4)
+    for _ in range(2):
+        await read(db, "g", fail=True)
+        await db.dlq.retry("t", ids=again)
+    await read(db, "g")
+    monkeypatch.undo()
+    await restart(node, "stop")
+    assert await statuses(node) == {"succeeded": 3, "failed": 1}
+    assert await failed(db) == [left]
+    rows = await Api(node).pages("/topics/t/replay", by="fired", status="failed")
+    assert [row["message_id"] for row in rows] == [left]

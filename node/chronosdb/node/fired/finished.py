@@ -34,6 +34,7 @@ class Finished(NamedTuple):
     failure: Mark | None
     #: Its attempts in all groups, if they were asked for.
     attempts: list[Attempt]
+    group: str = ""
 
 
 async def read_statuses(
@@ -41,6 +42,9 @@ async def read_statuses(
 ) -> Results:
     """Return the status of each position, with the reason for its failure."""
     found = await read_finished(stories, leader, sorted(set(positions)), kafka_groups)
+    for position, one in list(found.items()):
+        if one.status == "failed" and await stories.is_copied(leader, one.group, position):
+            found[position] = one._replace(status="retried")
     rows = []
     causes = []
     for at in range(0, len(positions), _STEP_OUTCOMES):
@@ -131,4 +135,4 @@ def _most_urgent(
             statuses[name] = "unknown"
     group = min(statuses, key=lambda name: _URGENCY[statuses[name]])
     failures = [] if statuses[group] == "succeeded" else failures_among(marks.get(group, ()))
-    return Finished(statuses[group], failures[-1] if failures else None, [])
+    return Finished(statuses[group], failures[-1] if failures else None, [], group)

@@ -232,6 +232,14 @@ class Stories:
                 found[name] = last
         return found
 
+    async def is_copied(self, leader: Partition, group: str, position: int) -> bool:
+        """Tell whether a job is a dead letter that goes on as a copy, as all did before 0.13.0."""
+        if position >= leader.outcomes.copied_end:
+            return False
+        _, [page] = await leader.events.at_positions([(position, position + 1)], 0, skip_lost=True)
+        trail = await self._trail(leader, group, position, page.batch.key(0), MarkReader(leader, 1))
+        return len(trail.positions) > 1
+
     async def _trail(
         self, leader: Partition, group: str, position: int, key: bytes | None, marks: MarkReader
     ) -> _Trail:
@@ -282,6 +290,8 @@ class Stories:
         marks = MarkReader(leader)
         for n, (page, i) in enumerate(events):
             await _pause(n, _STEP_ROWS)
+            if "failed" in _wanted(request) and await self.is_copied(leader, group, positions[n]):
+                continue
             own = await marks.of(group, positions[n])
             if group not in leader.groups:
                 break

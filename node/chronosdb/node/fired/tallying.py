@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from chronosdb.node.fired.finished import Finished, read_finished
 from chronosdb.node.fired.level_9_words import outcome_of
@@ -13,6 +13,10 @@ from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.peers.task_messages import Tallies, Tally, TallyTasks
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.sched import RunSet
+from chronosdb.wire import EventBatch
+from chronosdb.wire.batch import TARGETED
+from chronosdb.wire.choices import JobStatus
+from chronosdb.wire.letters import split_failure_info
 from chronosdb.wire.statuses import FAILURES
 from chronosdb.wire.tasks import task_of
 
@@ -23,6 +27,14 @@ _BYTES_MAX: Final = 256 * 1024 * 1024
 _NAMES_MAX: Final = 1000
 
 
+class _Named(NamedTuple):
+    name: str
+    due_ms: int
+    offset: int
+    #: If it is a copy, the offset of the job that it runs again.
+    copied: int
+
+
 async def tally(
     stories: Stories, leader: Partition, request: TallyTasks, kafka_groups: Collection[str]
 ) -> Tallies:
@@ -31,6 +43,7 @@ async def tally(
     sample, cut_ms = await _sample(leader, request, end)
     runs = [] if request.dry_run else list(sample)
     by_task: dict[str, Tally] = {}
+    failed: dict[int, tuple[Tally, JobStatus]] = {}
     uncounted = 0
     for first, stop in runs:
         start = first
@@ -40,11 +53,15 @@ async def tally(
                 stories, leader, list(names), kafka_groups, with_durations=True
             )
             await leader.give_way()
-            for position, (name, due_ms) in names.items():
+            for position, (name, due_ms, offset, copied) in names.items():
                 if name not in by_task and len(by_task) < _NAMES_MAX:
                     by_task[name] = Tally()
                 if name in by_task:
                     _count(leader, by_task[name], finished[position], due_ms)
+                    if finished[position].status in {"failed", "retried"}:
+                        failed[offset] = by_task[name], finished[position].status
+                    if copied in failed:  # A job and its copy count once.
+                        _uncount(*failed.pop(copied))
                 else:
                     uncounted += 1
     left_out = sample.gaps(runs[0][0], end) if runs else ()
@@ -102,19 +119,30 @@ async def _deleted_until(leader: Partition, since_ms: int) -> int | None:
     return begins_ms if begins_ms > since_ms else None
 
 
-async def _names(
-    leader: Partition, start: int, stop: int
-) -> tuple[dict[int, tuple[str, int]], int]:
-    """Return the names and due times at a range's first positions, and where the read has stopped."""
+async def _names(leader: Partition, start: int, stop: int) -> tuple[dict[int, _Named], int]:
+    """Return the events at a range's first positions, and where the read has stopped."""
     due, pages = await leader.events.bulk.at_positions([(start, stop)], STEP_BYTES, skip_lost=True)
-    names = [task_of(page.batch.meta(i)) for page in pages for i in range(page.batch.count)]
+    events = [(page.batch, i) for page in pages for i in range(page.batch.count)]
     is_hidden = leader.history().state.hidden.offsets.mask(due.offsets)
     shown = {
-        start + i: (name or "", due.due_ms.item(i))
-        for i, name in enumerate(names)
+        start + i: _named(*event, due.due_ms.item(i), due.offsets.item(i))
+        for i, event in enumerate(events)
         if not is_hidden[i] and leader.may_show(due.offsets.item(i))
     }
-    return shown, start + len(names)
+    return shown, start + len(events)
+
+
+def _named(batch: EventBatch, row: int, due_ms: int, offset: int) -> _Named:
+    meta = batch.meta(row)
+    failure = split_failure_info(meta)[0] if batch.flags[row] & TARGETED else None
+    return _Named(task_of(meta) or "", due_ms, offset, failure.offset if failure else -1)
+
+
+def _uncount(row: Tally, status: JobStatus) -> None:
+    row.outcomes[outcome_of(status)] -= 1
+    row.statuses[status] -= 1
+    if not row.statuses[status]:
+        del row.statuses[status]
 
 
 def _count(leader: Partition, row: Tally, event: Finished, due_ms: int) -> None:

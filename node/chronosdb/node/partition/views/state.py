@@ -679,6 +679,8 @@ class PartitionState:
     ) -> None:
         assert isinstance(value, Stored)
         self.dedup.add(value.ids() if ids is None else ids)
+        if value.batch.has_targeted:
+            self.outcomes.copied_end = record.position
         if any(value.batch.key_len):
             self.keys.note(self.applied_lsn, record.next_lsn, value.batch)
             # Its ERASE record may be missing, as in a backup that ends before it.
