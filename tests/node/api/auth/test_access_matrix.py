@@ -46,7 +46,7 @@ CALLS = {
     "reschedule_where": ("change topic", (RescheduleEvents("t", 0, m.Selector(), None, 1, 1),)),
     "read_results": ("read topic", (ReadResults("t", 0, []),)),
     "find_failures": ("read topic", (FindFailures("t", 0, 0, 1, False),)),
-    "rerun": ("publish topic", (RerunJob("t", 0, 0, b"a", None),)),
+    "rerun": ("publish topic, read topic", (RerunJob("t", 0, 0, b"a", None),)),
     "tally_tasks": ("read topic", (TallyTasks("t", 0, 0, 1, False),)),
     "count_partitions": ("describe topic", ("t",)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
