@@ -20,6 +20,8 @@ import click
 from rich.console import Console
 from rich.table import Table
 
+from tests.spec.job_generator import JOB_SEEDS
+
 ROOT: Final = Path(__file__).parents[1]
 #: Long runs are split into rounds of this length, each with a new seed.
 ROUND_MINUTES: Final = 30.0
@@ -98,18 +100,19 @@ def _models(budget: Budget) -> list[str]:
     ]
 
 
-def _seeds(budget: Budget, per_minute: float) -> str:
+def _seeds(budget: Budget, per_minute: float, within: range | None = None) -> str:
     first = budget.seed * 10_000
+    first = first if within is None else within[first % len(within)]
     return f"{first}..{first + budget.amount(per_minute) - 1}"
 
 
 def _specification(nodes: int, per_minute: float, budget: Budget) -> list[str]:
-    seeds = _seeds(budget, per_minute)
+    seeds = f"{_seeds(budget, per_minute)},{_seeds(budget, per_minute / 4, JOB_SEEDS)}"
     return ["tests.spec", "--nodes", str(nodes), "--seeds", seeds, "-j", str(budget.jobs)]
 
 
 def _handlers(budget: Budget) -> list[str]:
-    kinds = {"cluster": 0.4, "node": 4, "busy": 1.4}
+    kinds = {"cluster": 0.4, "node": 4, "busy": 1.4, "jobs": 1}
     seeds = (f"{kind}:{_seeds(budget, per_minute)}" for kind, per_minute in kinds.items())
     return ["tests.handlers", *seeds, "-j", str(budget.jobs)]
 

@@ -10,7 +10,9 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from itertools import groupby
 from multiprocessing import get_context
+from operator import attrgetter
 from pathlib import Path
 from pprint import pformat
 
@@ -82,6 +84,15 @@ def _lines(history):
         (one.at_s, one.at_s, f"logged {one.name} in {one.group}: {sorted(one.ids)}")
         for one in history.reasons
     ]
+    log = history.jobs
+    sights = sorted(log.sights, key=attrgetter("number", "end_s"))
+    seen = attrgetter("number", "state", "result", "is_wait")
+    changes = [next(same) for _, same in groupby(sights, seen)]
+    rows += [
+        (one.begin_s, one.end_s, f"    {one}")
+        for one in (*log.sends.values(), *log.starts, *log.requests, *changes)
+    ]
+    rows += [(at_s, at_s, f"    the hook of job {number}") for number, at_s in log.hooks]
     return [f"{begin_s:8.3f} to {end_s:8.3f}: {text}" for begin_s, end_s, text in sorted(rows)]
 
 
@@ -138,7 +149,7 @@ def _names(_context, _parameter, words):
 def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
     """Run one program for each seed, and print the rules that it breaks.
 
-    KIND is `busy`, `node`, `cluster`, `crowd` or `outage` for virtual time, `real` for real processes, or `twin`
+    KIND is `busy`, `node`, `cluster`, `crowd`, `outage` or `jobs` for virtual time, `real` for real processes, or `twin`
     for Celery beside Redis. SEEDS are numbers and ranges, as in `cluster:1..50,77`.
     """
     # Many container images set this. Each process of a program would then compile the sources.

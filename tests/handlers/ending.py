@@ -28,7 +28,7 @@ async def end(world):
         status = await world.db.cluster.status()
         world.report("cluster_heals", f"{status.moving} moves, and {status.problems}")
     await _drain(world)
-    if world.db:
+    if world.db and world.callers is None:
         await read_topic(world, "final ")
         await _read_outcomes(world)
         await _read_stories(world)

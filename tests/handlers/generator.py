@@ -3,6 +3,7 @@
 from random import Random
 
 from tests.handlers.busy import generate_busy
+from tests.handlers.jobs import generate_jobs
 from tests.handlers.outage import generate_outage
 from tests.handlers.programs import TIMER_S, WORKERS, Consumer, Group, Job, Program
 from tests.handlers.steps import STEPS
@@ -10,8 +11,8 @@ from tests.handlers.steps.growing import SPLIT_PHASES
 from tests.handlers.strain import generate_strain
 
 #: In virtual time: busy workers, one node, several machines, and those with most steps at once.
-#: Then long jobs in one outage, slowness and size, real processes, and Celery beside Redis.
-KINDS = ("busy", "node", "cluster", "crowd", "outage", "strain", "real", "twin")
+#: Then long jobs in one outage, slowness and size, typed tasks, real processes, and Celery beside Redis.
+KINDS = ("busy", "node", "cluster", "crowd", "outage", "strain", "jobs", "real", "twin")
 #: The settings that Celery's manual recommends for long tasks.
 LONG_TASKS = {"acks_late": True, "prefetch": 1}
 CLUSTER_STEPS = frozenset(
@@ -78,6 +79,8 @@ def generate(kind, seed):
         return generate_busy(seed)
     if kind == "outage":
         return generate_outage(seed)
+    if kind == "jobs":
+        return generate_jobs(seed)
     if kind == "strain":
         return generate_strain(seed, generate("node", seed))
     rng = Random(f"{kind} {seed}")

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
+from tests.handlers.job_log import JobLog
 from tests.handlers.programs import Consumer, Group, Job
 from tests.support.reasons import Reason
 
@@ -149,6 +150,8 @@ class History:
     reasons: list[Reason] = field(default_factory=list)
     #: What went wrong in a way that needs no judging, such as a process that ended by itself.
     findings: list[Finding] = field(default_factory=list)
+    #: Only programs of the kind "jobs" have typed tasks.
+    jobs: JobLog = field(default_factory=JobLog)
     end_s: float = inf
     #: How many cases each rule has judged, once the judge has run.
     judged: Counter = field(default_factory=Counter)

@@ -10,6 +10,7 @@ TOPICS = {
     "plain": ("t", "t.high"),
     "celery": ("celery", "celery__p3"),
     "django": ("django.default", "django.default.high"),
+    "tasks": ("app.work", ""),
 }
 #: A timer is due after this time, when every program has ended.
 TIMER_S = 3000

@@ -54,6 +54,12 @@ def test_slowness_and_size_only_delay(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", soak_after(4, range(1, 25)))
+def test_a_job_is_one_thing_for_its_whole_life(seed):
+    assert new_faults(generate("jobs", seed)) == []
+
+
+@pytest.mark.long
 def test_a_worker_that_starts_during_a_slow_reset_waits_for_it(caplog):
     reset = [("hang_disk", 0, 25), ("wait", 0.1), ("reset", 0), ("wait", 0.1), ("deploy", 0)]
     check("shared", [*publish(jobs("a", 2)), ("wait", 2), *reset])

@@ -16,10 +16,12 @@ from tests.handlers.consumers import IN_PROCESS, RECEIPTS
 from tests.handlers.ending import end
 from tests.handlers.history import Finding, History, Reading, Span
 from tests.handlers.producers import Producers
-from tests.handlers.programs import Job, name_in
+from tests.handlers.programs import FRAMEWORKS, Job, name_in
 from tests.handlers.steps import ALL_STEPS
 from tests.handlers.steps.alerts import watch_alerts
+from tests.handlers.task_users import TaskProcess
 
+_OWN_KINDS = IN_PROCESS | {"task": TaskProcess}
 #: A call is repeated for this long. No combination of faults lasts longer.
 PATIENCE_S = 240
 #: The job of an event that no step has published as one, such as a schedule's occurrence.
@@ -37,6 +39,8 @@ class World:
         self.db = None
         self.producers = Producers(self)
         self.backups = Backups(self)
+        #: The callers of a typed task, if the program has one.
+        self.callers = None
         self.jobs = {}
         #: Each group's name with each job that it has started.
         self.started = set()
@@ -72,7 +76,7 @@ class World:
         """Create the topic and its groups. Celery and Django do that for their own queue."""
         program = self.program
         places = range(len(program.places))
-        own = places[: len(program.groups[0].consumers)] if program.queue != "plain" else ()
+        own = places[: len(program.groups[0].consumers)] if program.queue in FRAMEWORKS else ()
         await self._start_consumers(own)
         if self.db:
             await self._create_groups()
@@ -142,8 +146,8 @@ class World:
 
     def _start_consumer(self, place):
         group, plan = self.program.places[place]
-        is_own = plan.kind in IN_PROCESS and not plan.is_released
-        process = (IN_PROCESS[plan.kind] if is_own else self.stage.child)(self, group, plan)
+        is_own = plan.kind in _OWN_KINDS and not plan.is_released
+        process = (_OWN_KINDS[plan.kind] if is_own else self.stage.child)(self, group, plan)
         self.consumers[place] = process
         self._processes.append(process)
         self.history.lives.append(process.life)

@@ -559,8 +559,8 @@ OPERATIONS = [
     ),
     Operation(
         "http.run_again",
-        why.ANOTHER_FORM,
-        why.SAME_REQUESTS,
+        "job",
+        "resolve_jobs",
         no_growth=why.LIMITED_REQUEST,
         costs={"http.run_again": run_again},
     ),
@@ -877,7 +877,7 @@ OPERATIONS = [
     Operation(
         "dlq.purge http.purge_dead_letters",
         "handle_letter",
-        why.NO_NEW_EFFECT,
+        "resolve_jobs",
         bulk={
             **in_states("dead", "dlq.purge", on_client("dlq.purge")),
             **in_states(

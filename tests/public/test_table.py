@@ -10,6 +10,7 @@ from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from tests.handlers.pairs import FEATURES
+from tests.handlers.steps import ALL_STEPS
 from tests.public.row import Exempt
 from tests.public.table import OPERATIONS
 from tests.spec.rules import Rules
@@ -44,6 +45,6 @@ def test_no_call_hides_another_of_the_same_name():
 @pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: row.names.split()[0])
 def test_each_harness_covers_an_operation_or_exempts_it(row):
     assert isinstance(row.rule, Exempt) or hasattr(Rules, row.rule)
-    assert isinstance(row.step, Exempt) or row.step in FEATURES
+    assert isinstance(row.step, Exempt) or row.step in {*FEATURES, *ALL_STEPS}
     assert lacks_calls(row, row.bulk | row.single) == bool(row.no_growth)
     assert lacks_calls(row, row.costs | row.many) == bool(row.no_costs)

@@ -7,6 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from tests.spec.generator import Generator
+from tests.spec.job_generator import JOB_SEEDS, JobGenerator
 from tests.spec.model import Settings
 from tests.spec.rules import Rules
 from tests.spec.world import world
@@ -60,7 +61,7 @@ def run(program, coverage=None, generator=None):
 
 def explore(seed, nodes, coverage=None):
     """Generate and run a seed's program. Return it, and its error or None."""
-    generator = Generator(seed, nodes)
+    generator = (JobGenerator if seed in JOB_SEEDS else Generator)(seed, nodes)
     program = Program(generator.settings, [], nodes, generator.small, seed)
     return program, _error_of(program, coverage, generator)
 

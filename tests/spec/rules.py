@@ -14,6 +14,7 @@ from tests.spec import audit
 from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
 from tests.spec.entrances import ENTRANCES, Kafka, add_effect, commit, http_event
+from tests.spec.jobs import Jobs
 from tests.spec.model import SLOW_RATE, TASKS, Content, Effect, Model
 from tests.spec.priorities import TOPICS, Priorities
 from tests.spec.schedules import Schedules
@@ -36,6 +37,7 @@ class Rules:
         self._coverage = coverage
         self._consumers = {}
         self._schedules = Schedules(world)
+        self.jobs = Jobs(world, nursery)
         self._priorities = {group: Priorities(world, group) for group in TOPICS}
         #: The deliveries that consumers hold, by group and event, oldest first.
         self.held = {}
@@ -97,6 +99,7 @@ class Rules:
     async def end(self):
         """Check everything, and that all that is deliverable is delivered."""
         await self.audit()
+        await self.jobs.end()
         while self.held:
             await self.step("ack", {"group": next(iter(self.held))[0], "index": 0})
         for group in list(self.model.groups.values()):
@@ -360,6 +363,9 @@ class Rules:
 
     async def schedule(self, **arguments):
         await self._schedules.change(**arguments)
+
+    async def job(self, **arguments):
+        await self.jobs.step(**arguments)
 
     async def split(self, via, factor):
         """Multiply the partitions. Running events go on, and can be settled as before (I33)."""
@@ -650,6 +656,7 @@ class Rules:
         if has_webhook and any(one.content.id in waiting for one in model.pending()):
             return  # The webhook may or may not start that event before the effect arrives.
         self._cover("advance", model.events)
+        await self.jobs.leave()
         await self._close_all()
         await self.world.revive()
         # Suspending a cluster may change its leaders, before or after the leases run out.
@@ -675,6 +682,7 @@ class Rules:
             self._posts.update(event.content.payload for event in model.settle())
             await eventually(audit.raced, self.world, model, *before)
         await self._schedules.advance(hours)
+        await self.jobs.advance(hours)
         # Only a retry that is still waiting can be acked late.
         self.held = {
             (name, event): got
@@ -729,6 +737,7 @@ class Rules:
         await self._note_new_leaders(
             resumed, restarted=not self.world.cluster, is_orderly=how == "stop"
         )
+        await self.jobs.after_restart()
         for group in self.model.groups.values():
             if how == "restore" and group.consumer == "webhook":  # Backups leave out its secret.
                 await self.world.db.webhooks.rotate(TOPIC, group.name)

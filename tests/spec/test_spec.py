@@ -101,8 +101,9 @@ def test_a_disagreement_shrinks_to_the_steps_that_cause_it(monkeypatch):
     assert shrink(program, caught.value)[0].steps == cause
 
 
-def test_the_model_imports_only_the_standard_library():
-    nodes = list(ast.walk(ast.parse(read("tests/spec/model.py"))))
+@pytest.mark.parametrize("name", ["model", "job_model"])
+def test_the_model_imports_only_the_standard_library(name):
+    nodes = list(ast.walk(ast.parse(read(f"tests/spec/{name}.py"))))
     modules = {one.module for one in nodes if isinstance(one, ast.ImportFrom)}
     modules |= {name.name for one in nodes if isinstance(one, ast.Import) for name in one.names}
     assert not {module.partition(".")[0] for module in modules} & {"chronosdb", "tests"}

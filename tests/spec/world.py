@@ -28,6 +28,8 @@ HOUR_MS = 3_600_000
 GRACE_S = 5
 #: The `reconnect_grace` of the nodes.
 RECONNECT_S = 10
+#: The default `disk_reserve`.
+RESERVE_BYTES = 32 << 20
 #: Small limits, so that short programs write checkpoints and read events back from the disk.
 SMALL = {"checkpoint_bytes": 4096, "record_cache_bytes": 4096, "segment_bytes": 1 << 20}
 
@@ -46,11 +48,11 @@ class Proxy:
 
     def __init__(self):
         self._streams = []
-        self._is_down = False
+        self.is_down = False
 
     def __call__(self, dial):
         async def dial_through(host, port):
-            if self._is_down:
+            if self.is_down:
                 raise ConnectionRefusedError
             self._streams.append(await dial(host, port))
             return self._streams[-1]
@@ -59,11 +61,16 @@ class Proxy:
 
     async def restart(self, seconds):
         """Break all connections, and refuse new ones for a while."""
-        self._is_down = True
+        async with self.down():
+            await trio.sleep(seconds)
+
+    @asynccontextmanager
+    async def down(self):
+        self.is_down = True
         while self._streams:
             await self._streams.pop().aclose()
-        await trio.sleep(seconds)
-        self._is_down = False
+        yield
+        self.is_down = False
 
 
 class World:
@@ -117,10 +124,10 @@ class World:
         await trio.sleep(0.5 if self.cluster else 2)
         await self.steady()
 
-    async def age(self):
+    async def age(self, topic=TOPIC):
         """Give retention its passes. Write to every partition, or it may remember ids for longer."""
-        await self.db.create_group(TOPIC, "passing", start="latest")
-        await self.db.delete_group(TOPIC, "passing")
+        await self.db.create_group(topic, "passing", start="latest")
+        await self.db.delete_group(topic, "passing")
         if self.cluster:
             trio.lowlevel.current_clock().jump(11)
         await trio.sleep(0.5 if self.cluster else 25)
@@ -151,6 +158,16 @@ class World:
             await node.settled()
         await self.steady()
         return statuses
+
+    @asynccontextmanager
+    async def full_disks(self):
+        """Leave a standalone node only its reserve. A cluster's node would hand its partitions over."""
+        node = self.machines[0]
+        before = node.disk.capacity
+        if not self.cluster:
+            node.leave_free(RESERVE_BYTES - 1)
+        yield
+        node.disk.capacity = before
 
     async def strand(self, partition, body):
         """Have a leader store a publish that no follower gets, and then crash it."""

@@ -1,10 +1,11 @@
 """Judges a history. A rule yields violations (a text, or a text with tags), and counts of `Judged`."""
 
 from collections import Counter
+from itertools import product
 from statistics import fmean
 
 from tests.handlers.history import Finding, Judged
-from tests.handlers.rules import repeats, starts, topic, waiting
+from tests.handlers.rules import jobs, repeats, starts, topic, waiting
 from tests.handlers.rules.conditions import Conditions, GroupView
 
 #: The rules that a busy machine can break, because they limit how long something takes.
@@ -20,8 +21,12 @@ _PROGRAMS = 20
 def judge(program, history):
     """Return all violations, and note in the history how much was judged."""
     history.judged = Counter()
-    conditions = Conditions(program, history)
     findings = list(history.findings)
+    if program.queue == "tasks":
+        for job, rule in product(jobs.lives(program, history), jobs.RULES):
+            findings += _apply(rule, job, f"job {job.send.number} ")
+        return findings
+    conditions = Conditions(program, history)
     for rule in (*topic.RULES, *topic.TIMED_RULES):
         findings += _apply(rule, conditions, "")
     for group in program.groups:

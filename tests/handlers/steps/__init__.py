@@ -15,6 +15,7 @@ from tests.handlers.steps import (
     machines,
     network,
     strain,
+    tasks,
     work,
 )
 
@@ -28,4 +29,4 @@ def _steps(*modules):
 STEPS = _steps(audit, consumers, events, groups, growing, machines)
 STEPS |= dict.fromkeys(work.BATCHES, work.publish) | _steps(work)
 #: Also those that no program draws at random.
-ALL_STEPS = STEPS | _steps(network, strain)
+ALL_STEPS = STEPS | _steps(network, strain, tasks)
