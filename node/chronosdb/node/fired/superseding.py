@@ -5,6 +5,7 @@ before a keep is written, and a replaced event is withdrawn after its replacemen
 failure between those steps can therefore repeat work, but never lose any.
 
 A typed task's plain send is preceded by a look too, at whether the id's job has ended without success.
+Any other job keeps its id for as long as it can be found, which may be beyond the dedup window.
 """
 
 import logging
@@ -65,27 +66,32 @@ class Superseder:
             calls = list(_calls(effects, terms))
             fired = await self._look(leader, [one for one in calls if one.verb == Verb.KEEP])
             jobs = {one.message_id for one in calls if one.verb == Verb.PUBLISH}
-            fired.unsuccessful = await self._unsuccessful(leader, sorted(jobs))
+            await self._look_at_jobs(leader, sorted(jobs), fired)
             result = await submit(fired)
             await self._withdraw(leader, [one for one in calls if one.verb == Verb.REPLACE], fired)
         except WalError as error:
             raise errors.from_log_error(error) from error
         return result
 
-    async def _unsuccessful(self, leader: Partition, ids: Sequence[bytes]) -> set[int]:
-        """Return the offsets of those of some ids' fired jobs that have ended without success."""
-        found = set()
+    async def _look_at_jobs(
+        self, leader: Partition, ids: Sequence[bytes], fired: FiredEvents
+    ) -> None:
+        """Note which of some ids' fired jobs have ended without success, and which keep their ids."""
+        unsuccessful = set()
         where = leader.id.topic, leader.id.partition
-        offsets = await leader.offsets_of(ids) if ids else []
+        offsets = await leader.read(leader.last_known, ids) if ids else []
         for message_id, offset in zip(ids, offsets, strict=True):
             if offset is None or event_state(leader.timers, offset) is not EventState.FIRED:
                 continue
             if len(ids) > 1:
                 await leader.give_way()
             request = m.GetStory(0, *where, message_id, offset=offset, group=JOB_GROUP)
-            if _has_given_up(await self._stories.story(leader, request), leader.now_ms):
-                found.add(offset)
-        return found
+            story = await self._stories.story(leader, request)
+            if _has_given_up(story, leader.now_ms):
+                unsuccessful.add(offset)
+            elif story.position is not None:
+                fired.holders[message_id] = offset
+        fired.unsuccessful = unsuccessful
 
     async def _look(self, leader: Partition, calls: Iterable[_Call]) -> FiredEvents:
         """Find the events that some keeps may rely on."""
@@ -104,7 +110,10 @@ class Superseder:
         jobs = ids - plain if JOB_GROUP in leader.groups else set()
         unstarted = await self._unstarted(leader, sorted(ids - jobs), read, None)
         unstarted |= await self._unstarted(leader, sorted(jobs), read, JOB_GROUP)
-        return FiredEvents(unstarted, stored_from)
+        old = await _old_jobs(leader, sorted(jobs))
+        waiting = await self._waiting(leader, [at for own in old.values() for at in own], JOB_GROUP)
+        holders = {name: at for name, own in old.items() for at in sorted(own) if at in waiting}
+        return FiredEvents(unstarted | waiting, stored_from, holders=holders)
 
     async def _unstarted(
         self, leader: Partition, ids: Sequence[bytes], read: Container[bytes], group: str | None
@@ -125,28 +134,32 @@ class Superseder:
         if not (fired or cancelled):
             return unstarted
         fired += [one for one in await leader.earlier_offsets(cancelled) if one is not None]
-        events = await id_history.unfinished_among(leader, fired)
+        return unstarted | await self._waiting(leader, fired, group)
+
+    async def _waiting(self, leader: Partition, fired: list[int], group: str | None) -> set[int]:
+        """Do as `_unstarted` for the offsets of fired events."""
+        events = await id_history.unfinished_among(leader, fired) if fired else []
         by_position = {event.position: event.offset for event in events}
         try:
             waiting = await self._withdrawer.unstarted(leader, by_position, group)
         except InvalidArgument as error:
             _warn(leader, error)
-        else:
-            unstarted.update(offset for at, offset in by_position.items() if at in waiting)
-        return unstarted
+            return set()
+        return {offset for at, offset in by_position.items() if at in waiting}
 
     async def _withdraw(
-        self, leader: Partition, calls: Iterable[_Call], fired: FiredEvents
+        self, leader: Partition, calls: Sequence[_Call], fired: FiredEvents
     ) -> None:
         """Withdraw the fired events that a write has replaced."""
         replacements = dict(fired.superseding)
         if fired.is_repeat:
             repeated = [one for one in calls if one.terms.until_started]
             replacements |= await _last_replacements(leader, repeated)
-        if not (replacements or fired.overtaken):
+        superseded = await _replaced_old_jobs(leader, calls)
+        if not (replacements or fired.overtaken or superseded):
             return
         histories = await self._withdrawer.earlier(leader, list(replacements.values()))
-        superseded = {
+        superseded |= {
             event.position
             for (_, key), events in zip(replacements, histories, strict=True)
             for event in events
@@ -182,6 +195,26 @@ def _has_given_up(story: m.StoryReply, now_ms: int) -> bool:
     if has_ended(outcome.status):
         return outcome.status not in _MAYBE_DONE
     return outcome.stop_ts is not None
+
+
+async def _old_jobs(leader: Partition, ids: Sequence[bytes]) -> dict[bytes, list[int]]:
+    """Return the offsets of some ids' jobs from before the dedup window, in a typed task's topic."""
+    if not ids or JOB_GROUP not in leader.groups:
+        return {}
+    found = zip(ids, await leader.read(leader.events.old_offsets, ids), strict=True)
+    return {name: [at for at in own if not leader.is_id_reserved(at)] for name, own in found if own}
+
+
+async def _replaced_old_jobs(leader: Partition, calls: Sequence[_Call]) -> set[int]:
+    """Return the positions of the unfinished `_old_jobs` that some replacements name."""
+    names = {(one.message_id, one.key) for one in calls if one.terms.until_started}
+    old = await _old_jobs(leader, sorted({name for name, _ in names}))
+    return {
+        event.position
+        for name, offsets in old.items()
+        for event in await id_history.unfinished_among(leader, offsets)
+        if (name, event.key) in names
+    }
 
 
 async def _last_replacements(

@@ -682,8 +682,8 @@ class Partition:
         return await self.read(self._state.dedup.find, ids) or [None] * len(ids)
 
     def has_fired_any(self, ids: Sequence[bytes]) -> bool:
-        """Tell whether an event that holds one of some ids has fired. Call through `read`."""
-        offsets = (one for one in self._state.dedup.find(ids) or () if one is not None)
+        """Tell whether one of some ids' `last_known` events has fired. Call through `read`."""
+        offsets = (one for one in self.last_known(ids) if one is not None)
         return any(event_state(self.timers, one) is EventState.FIRED for one in offsets)
 
     async def earlier_offsets(self, offsets: Sequence[int]) -> list[int | None]:
@@ -730,6 +730,15 @@ class Partition:
         """
         return self._with_old(ids, self._state.dedup.find(ids))
 
+    def last_known(self, ids: Sequence[bytes]) -> list[int | None]:
+        """Return the offset of the event that `find` gives for each id. Call this through `read`."""
+        return self._with_earlier(ids, self._state.dedup.find(ids) or [None] * len(ids))
+
+    def _with_earlier(self, ids: Sequence[bytes], recent: Sequence[int | None]) -> list[int | None]:
+        unknown = [ids[i] for i, at in enumerate(recent) if at is None]
+        lately = self._state.dedup.find_lingering(unknown)
+        return self._with_old(ids, list(map(lately.get, ids, recent)) if lately else recent)
+
     def _with_old(
         self, ids: Sequence[bytes], recent: Sequence[int | None] | None
     ) -> list[int | None]:
@@ -756,9 +765,7 @@ class Partition:
         """Do as `find` for many ids, with few reads. Return the events by the index of their id."""
         state = self._state
         recent = state.dedup.find(ids) or [None] * len(ids)
-        lately = state.dedup.find_lingering([ids[i] for i, at in enumerate(recent) if at is None])
-        newest = list(map(lately.get, ids, recent)) if lately else recent
-        known = enumerate(self._with_old(ids, newest))
+        known = enumerate(self._with_earlier(ids, recent))
         offsets = {i: at for i, at in known if at is not None and state.may_show(at)}
         moved_ms = state.timers.dues_of(list(offsets.values())) if offsets else {}
         return {

@@ -96,7 +96,7 @@ class EffectPlan:
         self._sent: dict[bytes, int] = {}
         #: The effects that cannot be applied, by index. The plan leaves them out.
         self.rejected: dict[int, ChronosError] = {}
-        known = staging.find(self._ids) or [None] * len(self._ids)
+        known = self._newest()
         earlier = [(i, offset) for i, offset in enumerate(known) if offset is not None]
         self._read_existing(earlier)
         #: The due times of the rescheduled events that late calls must compare with their own time.
@@ -169,6 +169,15 @@ class EffectPlan:
             parts.append(records.cancel(np.array(cancelled, np.int64), now_ms, epoch))
         return [*parts, *cancel_results.note_repeats(staging, sorted(self._cancelled_again))]
 
+    def _newest(self) -> Sequence[int | None]:
+        """Return the offset of the event that has each effect's id, if there is one."""
+        known = list(self._staging.find(self._ids) or [None] * len(self._ids))
+        for i, message_id in enumerate(self._ids) if self._fired.holders else ():
+            offset = self._fired.holders.get(message_id)
+            if known[i] is None and offset is not None and self._terms_of(i).is_job:
+                known[i] = offset if self._staging.state.is_stored(offset) else None
+        return known
+
     def _apply(self, i: int, offset: int | None) -> None:
         """Add effect `i` to the plan. `offset` is that of the newest event with its id."""
         verb = self._verbs[i]
@@ -176,7 +185,8 @@ class EffectPlan:
         staging = self._staging
         if verb == Verb.PUBLISH and offset is not None and not self._has_given_up(i, offset):
             existing = self._existing(i, offset)
-            duplicate = staging.is_duplicate(offset, existing)
+            is_held = self._terms_of(i).is_job and self._fired.holders.get(self._ids[i]) == offset
+            duplicate = staging.is_duplicate(offset, existing, is_held=is_held)
             if duplicate is not False and self._terms_of(i).is_job:
                 self.kept[i] = offset
             if duplicate is None:

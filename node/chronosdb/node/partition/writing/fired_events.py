@@ -19,6 +19,8 @@ class FiredEvents:
     stored_from: float = inf
     #: The offsets of events whose jobs were seen to have ended without success.
     unsuccessful: Collection[int] = ()
+    #: By id: the typed tasks' jobs that keep their ids, although the dedup window may have passed.
+    holders: dict[bytes, int] = field(default_factory=dict)
     #: Set by the write: the fired events that were pending when their replacements were called.
     overtaken: Collection[int] = ()
     #: Set by the write: the offset of each replacement that supersedes fired events, by id and key.

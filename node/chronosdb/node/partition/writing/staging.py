@@ -130,14 +130,16 @@ class Staging(Struct):
             return earlier
         return [e if e is not None else k for e, k in zip(earlier, known, strict=True)]
 
-    def is_duplicate(self, offset: int, existing: Existing) -> bool | None:
+    def is_duplicate(
+        self, offset: int, existing: Existing, *, is_held: bool = False
+    ) -> bool | None:
         """Tell whether a publish repeats the event at `offset`, which has its id (guarantee I5).
 
         None means a conflict. Once the id is no longer reserved, only the same event for the same
-        due time is a repeat, and any other is new.
+        due time is a repeat, and any other is new. A job `is_held` for longer than that.
         """
         same = existing.same_content and self.state.may_show(offset)
-        if self.state.dedup.is_reserved(offset):
+        if is_held or self.state.dedup.is_reserved(offset):
             return same or None
         return same and existing.same_due
 
