@@ -10,8 +10,6 @@ from tests.spec.programs import Program, run
 from tests.spec.test_spec import agrees
 from tests.support.soak import soak_after
 
-pytestmark = pytest.mark.long
-
 SEND = "job", {"verb": "send", "via": "send", "name": "a", "number": 1}
 START = "job", {"verb": "start"}
 
@@ -38,6 +36,7 @@ def test_a_job_is_one_thing_for_its_whole_life(name):
     run(Program(Settings(), PROGRAMS[name]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_model_that_skips_a_step_disagrees(name, monkeypatch):
     monkeypatch.setattr(JobModel, name, lambda *_, **__: True)
@@ -45,16 +44,19 @@ def test_a_model_that_skips_a_step_disagrees(name, monkeypatch):
         run(Program(Settings(), PROGRAMS[name]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(12, JOB_SEEDS[:60]))
 def test_jobs_on_a_node_agree_with_the_model(seed):
     agrees(seed, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, JOB_SEEDS[:6]))
 def test_jobs_in_a_cluster_agree_with_the_model(seed):
     agrees(seed, 3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reuse", ["replace", "keep"])
 @pytest.mark.parametrize("via", ["send", "transaction"])
 def test_a_send_repeats_one_of_a_transaction(reuse, via):
@@ -62,6 +64,7 @@ def test_a_send_repeats_one_of_a_transaction(reuse, via):
     run(Program(Settings(), [("job", first), ("job", SEND[1] | {"via": via})]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("action", ["retry", "rerun"])
 def test_a_job_that_has_failed_on_a_full_disk_goes_on_once(action):
     last = "job", finish("reject")[1] | {"is_disk_full": True}
@@ -69,9 +72,17 @@ def test_a_job_that_has_failed_on_a_full_disk_goes_on_once(action):
     run(Program(Settings(), [*failing, resolve(action), START]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("via", ["send", "transaction"])
 @pytest.mark.parametrize("call", [{}, {"number": 2}, {"reuse": "replace"}, {"reuse": "keep"}])
 @pytest.mark.parametrize("steps", [[], [START, finish("succeed")], [START, finish("fail")]])
 def test_an_id_outlasts_the_dedup_window_with_its_job(steps, call, via):
     again = "job", SEND[1] | call | {"via": via}
     run(Program(Settings(), [SEND, ("advance", {"hours": 3}), *steps, again]))
+
+
+@pytest.mark.long
+def test_a_new_leader_finds_a_job_that_has_ended_after_the_dedup_window():
+    restarts = [("restart", {"how": how, "partition": 0}) for how in ("stop", "rebuild")]
+    steps = [SEND, ("advance", {"hours": 3}), START, restarts[0], finish("succeed"), restarts[1]]
+    run(Program(Settings(), steps, nodes=3, small=True, seed=JOB_SEEDS[2]))

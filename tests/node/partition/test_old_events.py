@@ -74,11 +74,12 @@ async def test_a_cancel_reaches_it_behind_a_later_event_of_its_id(node, aged, ar
     assert await retrying(aged) == []
 
 
-async def test_it_is_forgotten_once_it_has_finished(node, aged):
+async def test_it_is_forgotten_a_window_after_it_has_finished(node, aged):
     assert entries(node) == 1
     await aged.cancel("t", "job", retries=True)
-    assert await aged.get("t", "job") is None
+    assert await aged.get("t", "job")
     await age(node, aged)
+    assert await aged.get("t", "job") is None
     assert entries(node) == 0
 
 

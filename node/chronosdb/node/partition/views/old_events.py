@@ -26,6 +26,7 @@ from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.groups import Groups
+from chronosdb.node.partition.views.recent_ends import RecentEnds
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wal import CorruptRecord, KeyValue, OutOfFiles, OutOfRange
@@ -56,7 +57,12 @@ class OldEvents(View):
     """The entries of one partition."""
 
     def __init__(
-        self, store: KeyValue, groups: Groups, index: EventIndex, carried: CarryIndex
+        self,
+        store: KeyValue,
+        groups: Groups,
+        index: EventIndex,
+        carried: CarryIndex,
+        ends: RecentEnds,
     ) -> None:
         self._store = store
         self._entries = store.namespaced(_ENTRIES)
@@ -65,9 +71,15 @@ class OldEvents(View):
         self._carried = carried
         #: Asks for a checkpoint.
         self.on_unsaved: Callable[[], None] = lambda: None
-        #: Events from this position on may have ended inside the window, and so are still found.
-        self.ended_from: int | None = None
+        self._ends = ends
+        #: Where the dedup window has last begun. A follower, or a node that has just started, lags.
+        self.window_lsn = 0
         self.clear()
+
+    @property
+    def ended_from(self) -> int | None:
+        """The position from which on events may have ended inside the window, and so are found."""
+        return min(self._ends.since(self.window_lsn).values(), default=None)
 
     def clear(self) -> None:
         #: The positions whose entries are stored, and those that the next checkpoint adds.

@@ -197,7 +197,7 @@ class PartitionState:
         self.times = add(b"clock", LogTime)
         #: Kept in files beside the log, and so part of no checkpoint.
         self.index = EventIndex(log, lambda: hidden.offsets)
-        self.old = add(b"old:", lambda rows: OldEvents(rows, self.groups, self.index, self.carried))
+        self.old = add(b"old:", self._old_events)
         self._dedup_expiry = DedupExpiry(log, self.results)
         self.epoch = 0
         #: Leader epochs up to `applied_lsn`.
@@ -505,6 +505,9 @@ class PartitionState:
         """Whether a view needs another checkpoint even if nothing is written."""
         return self.old.has_work or self.timers.index.has_work
 
+    def _old_events(self, rows: KeyValue) -> OldEvents:
+        return OldEvents(rows, self.groups, self.index, self.carried, self.ends)
+
     def drop_old_outboxes(self) -> None:
         """Compact the outbox's rows, so that relayed effects leave the files. Blocking I/O."""
         if self.outbox.is_used:
@@ -558,8 +561,8 @@ class PartitionState:
         That is the start of the dedup window, unless an earlier event has ended inside the window.
         """
         is_passing = window_lsn > self._log.start_lsn
-        held = min(self.ends.since(window_lsn).values(), default=None) if is_passing else None
-        self.old.ended_from = held
+        self.old.window_lsn = window_lsn
+        held = self.old.ended_from if is_passing else None
         if held is None:
             return window_lsn
 
