@@ -688,6 +688,7 @@ def test_the_generator_uses_every_step_and_every_kind_of_consumer():
         "blocking",
         "loop",
         "prefetch",
+        "task",
     }
 
 

@@ -66,6 +66,14 @@ def explore(seed, nodes, coverage=None):
     return program, _error_of(program, coverage, generator)
 
 
+def agrees(seed, nodes):
+    """Run a seed's program, and raise its error with the command that shrinks it."""
+    program, error = explore(seed, nodes)
+    if error is not None:
+        error.add_note(f"python -m tests.spec --nodes {nodes} --seeds {seed} shrinks {program}")
+        raise error
+
+
 def kind_of(error):
     """Name what went wrong, without the details."""
     return getattr(error, "subject", type(error).__name__)

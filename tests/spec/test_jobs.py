@@ -6,8 +6,7 @@ from tests.spec.audit import Disagreement
 from tests.spec.job_generator import JOB_SEEDS
 from tests.spec.job_model import JobModel
 from tests.spec.model import Settings
-from tests.spec.programs import Program, run
-from tests.spec.test_spec import agrees
+from tests.spec.programs import Program, agrees, run
 from tests.support.soak import soak_after
 
 SEND = "job", {"verb": "send", "via": "send", "name": "a", "number": 1}
@@ -44,8 +43,13 @@ def test_a_model_that_skips_a_step_disagrees(name, monkeypatch):
         run(Program(Settings(), PROGRAMS[name]))
 
 
+@pytest.mark.parametrize("seed", JOB_SEEDS[:3])
+def test_a_few_programs_agree_with_the_model(seed):
+    agrees(seed, 1)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("seed", soak_after(12, JOB_SEEDS[:60]))
+@pytest.mark.parametrize("seed", soak_after(12, JOB_SEEDS[3:60]))
 def test_jobs_on_a_node_agree_with_the_model(seed):
     agrees(seed, 1)
 

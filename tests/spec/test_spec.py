@@ -17,18 +17,11 @@ from tests.spec.generator import (
     THEMES,
 )
 from tests.spec.model import Model, Settings
-from tests.spec.programs import Program, explore, run, shrink
+from tests.spec.programs import Program, agrees, explore, run, shrink
 from tests.support.soak import soak_after
 from tests.tidy.repository import read
 
 pytestmark = pytest.mark.long
-
-
-def agrees(seed, nodes):
-    program, error = explore(seed, nodes)
-    if error is not None:
-        error.add_note(f"python -m tests.spec --nodes {nodes} --seeds {seed} shrinks {program}")
-        raise error
 
 
 @pytest.mark.parametrize("seed", soak_after(15, range(1, FIXED_SEEDS + 1)))
