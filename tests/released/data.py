@@ -44,6 +44,8 @@ ERAS = ("old", "new")
 #: Attributes that depend on the moment of asking, or are opaque.
 PASSING = {"leaders", "lag_ms", "lateness_ms", "members", "token", "status", "overlap_until_ms"}
 PASSING |= {"held_by"}
+#: The dead letters of a split topic.
+SPLIT_LETTERS = ("eve-1", "max-1")
 #: The ids of jobs, each of which has reported that ending.
 REPORTED = ("succeeded", "failed", "retried")
 #: Questions whose answers hold within the dedup window only.
@@ -201,7 +203,21 @@ def post(site: Site, route: str, **body: Any) -> tuple[int, Any]:
 
 
 def _use(site: Site, then: Facts, where: tuple[str]) -> Iterator[str]:
-    return broken(then["used"], used(site, then["given"]), where)
+    return broken(*map(_with_reruns_last, (then["used"], used(site, then["given"]))), where)
+
+
+def _with_reruns_last(facts: Facts) -> Facts:
+    """A retried letter of a split topic is its job's next attempt, or a copy behind its key's events.
+
+    Which it is depends on whether the upgrade has been finalized yet.
+    """
+
+    def ordered(rows: list[Any]) -> list[Any]:
+        reruns = [[name, payload] for name, _, payload in rows if name in SPLIT_LETTERS]
+        return [row for row in rows if row[0] not in SPLIT_LETTERS] + reruns
+
+    is_split = re.compile(r"split-\w+ for post").fullmatch
+    return {name: ordered(rows) if is_split(name) else rows for name, rows in facts.items()}
 
 
 async def _written(site: Site, step: str) -> str:
@@ -1015,7 +1031,7 @@ def _plain(value: Any) -> Any:
     if not type(value).__module__.startswith("chronosdb."):
         return repr(value)
     public = {n: getattr(value, n) for n in dir(value) if n[0] != "_" and n not in PASSING}
-    if "letter_id" in public and "status" in public:  # The records of 0.11.0 have only this word.
-        status = "failed" if public["status"] == "terminated" else public["status"]
+    if type(value).__name__ == "GroupOutcome":  # The records have this word for its status.
+        status = "failed" if value.status == "terminated" else value.status
         public["ended_as"] = status if status in {"succeeded", "failed", "retried"} else None
     return {name: _plain(inner) for name, inner in public.items() if not callable(inner)}

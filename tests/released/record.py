@@ -450,11 +450,11 @@ def as_meant_at_level_8(stored: Facts) -> None:
     for era in ERAS:
         stories = (stored[f"get reports-{era} {name} in all groups"] for name in data.REPORTED)
         outcomes = [story["groups"][0] for story in stories]
-        assert [one["status"] for one in outcomes] == list(data.REPORTED), outcomes
+        assert [one["ended_as"] for one in outcomes] == list(data.REPORTED), outcomes
         for one in outcomes:
             assert [attempt["ended_as"] for attempt in one["attempts"]] == [
                 "nacked",
-                one["status"],
+                one["ended_as"],
             ]
         assert "shop/letters.py" in outcomes[1]["failures"][-1]["traceback"]
         assert [one["message_id"] for one in stored[f"reports-{era} of a task"]] == ["later"]
