@@ -5,13 +5,16 @@ import signal
 import time
 from contextlib import contextmanager
 
+import httpx
 import pytest
 
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery.leases import Ending, Leases, StartControl
 from tests.contrib.celery_brokers import on_chronos
 from tests.contrib.celery_support import Site, close_clients
+from tests.contrib.conftest import running_node
 from tests.process.cluster_nodes import FOUNDERS
+from tests.process.harness import free_port
 from tests.support.soak import soak, soak_after
 from tests.support.waiting import blocking_until as until
 
@@ -251,6 +254,24 @@ def test_a_further_delivery_of_an_acked_task_is_no_success(server, name, ending,
         assert leases.next() is None
         leases.close()
         assert db.story(name, "task").status == status
+
+
+def test_a_failed_task_runs_again_in_the_worker_that_has_acked_it(tmp_path):
+    http = f"127.0.0.1:{free_port()}"
+    with running_node(tmp_path, "--http", http) as server, connect(server) as db:
+        db.create_topic("t")
+        db.create_group("t", "celery", mode="shared")
+        db.publish("t", b"", message_id="task")
+        leases = Leases(db, lambda: None)
+        leases.subscribe("t", "tag", (0, 0), StartControl(frozenset()))
+        lease = until(leases.next)
+        leases.start(lease, ack=True)
+        lease.end(Ending("failed"))
+        assert db.wait("t", "task", timeout=30).status == "failed"
+        job = {"message_id": "task", "partition": lease.event.partition, "offset": 0}
+        httpx.post(f"http://{http}/api/v1/topics/t/rerun", json=job).raise_for_status()
+        assert until(leases.next).event.attempt == 2
+        leases.close()
 
 
 def test_a_purge_hides_no_ending(judge):

@@ -27,8 +27,9 @@ _FETCH_MAX: Final = 256
 #: event again before its ack arrives.
 _ACKS_KEPT: Final = 10_000
 
-#: Identifies an event across its deliveries: its topic, partition, generation and position.
-Identity: TypeAlias = tuple[str, int, int, int]
+#: Identifies an event across its deliveries: its topic, partition, generation, position and due time.
+#: A job that somebody runs again keeps its position, and has a new due time.
+Identity: TypeAlias = tuple[str, int, int, int, int]
 ReleaseReason: TypeAlias = Literal["interrupted", "nacked", "timed_out", "worker_lost"]
 
 
@@ -412,7 +413,7 @@ class Leases:
         Return None for a redelivery. If the event was acked already, it is acked again in the same
         way. If it is still held, its lease switches to the new delivery.
         """
-        identity = feed.topic, event.partition, event.generation, event.position
+        identity = feed.topic, event.partition, event.generation, event.position, event.schedule_ts
         event.keep_alive()
         with self._lock:
             if identity in self._acked:
