@@ -304,7 +304,9 @@ async def run_again(call: Call, topic: Name, body: FailedEvent) -> Rerun:
 
     A job that runs again already, or has done so, is left alone. One that has never failed gives 409.
     """
-    place = body.partition, body.offset
+    find = partial(IdWalk.find_story, place=(body.partition, body.offset), group=body.group)
+    found = await call.walk_id(Action.READ, topic, (body.message_id, None), find)
+    place = body.partition if found is None else found[0], body.offset  # A split may have moved it.
     request = RerunJob(topic, *place, check_message_id(body.message_id), body.group)
     groups = await call.retry(call.session.rerun, request)
     return Rerun(body.message_id, *place, groups, duplicate=not groups)
