@@ -723,9 +723,14 @@ class Model:
         self._place(group, to)
         for event, old in former.items() if to == "latest" else ():
             ended = None if old.state in {*UNFINISHED, "skipped"} else old.state
-            group.outcomes[event] = replace(
-                old, state="skipped", settled_as=old.settled_as or ended, attempt=1, lingers=False
-            )
+            ended = old.settled_as or ended
+            if ended == "dead" and old.successor is None:  # Its letter still reaches it.
+                old.state, old.settled_as, old.lingers = "skipped", ended, False
+                group.outcomes[event] = old
+            else:
+                group.outcomes[event] = replace(
+                    old, state="skipped", settled_as=ended, attempt=1, lingers=False
+                )
         self.leases_unknown_until = self.now + 0.5
 
     def limit_keys(self, group, concurrency, rate):
@@ -1025,7 +1030,7 @@ class Model:
         outcome = letter.outcome
         if reaches_job:
             outcome.attempt = outcome.logged_attempt = outcome.rerun_attempt = outcome.attempt + 1
-            outcome.state = "retrying"
+            outcome.state, outcome.settled_as = "retrying", None
             outcome.retry_at = outcome.counted = 0
             letter.event.removable = False
         else:

@@ -158,6 +158,41 @@ async def test_a_repeated_retry_does_not_run_a_job_that_has_succeeded(db):
     assert await read(db, "g") == await listed(db) == []
 
 
+@pytest.mark.parametrize("how", RESTARTS)
+@pytest.mark.parametrize("via", ["letter", "http"])
+async def test_a_job_goes_on_after_a_reset_beyond_it(node, db, via, how):
+    [name] = await publish(db, 1)
+    await read(db, "g", fail=True)
+    await db.reset_group("t", "g", to="latest")
+    if via == "http":
+        await Api(node).post("/topics/t/rerun", message_id=name, partition=0, offset=0)
+    else:
+        await db.dlq.retry("t")
+    await restart(node, how)
+    assert [(one.offset, one.attempt) for one in await read(db, "g", for_s=20)] == [(0, 2)]
+    await db.dlq.retry("t")
+    assert await read(db, "g") == await failed(db) == await listed(db) == []
+    assert (await db.story("t", name)).status == "succeeded"
+
+
+async def test_a_job_that_a_reset_has_skipped_is_not_run_again(node, db):
+    [name] = await publish(db, 1)
+    await db.create_group("t", "g", mode="shared")
+    await db.reset_group("t", "g", to="latest")
+    await Api(node).post("/topics/t/rerun", 409, message_id=name, partition=0, offset=0)
+
+
+async def test_a_rerun_finds_a_place_from_before_a_split(node, db):
+    names = await publish(db, 8)
+    await read(db, "g", fail=True)
+    await db.split_topic("t", 4)
+    for offset, name in enumerate(names):
+        await Api(node).post("/topics/t/rerun", message_id=name, partition=0, offset=offset)
+    again = await read(db, "g", for_s=20)
+    assert ids(again) == names
+    assert {one.partition for one in again} != {0}
+
+
 async def test_reruns_beyond_the_limit_are_copies(db, monkeypatch):
     monkeypatch.setattr(resolving, "RERUNS_MAX", 2)
     names = await publish(db, 3)

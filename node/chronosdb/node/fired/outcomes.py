@@ -66,7 +66,24 @@ def settled_state(
         return "withdrawn"
     if not leader.groups[group].cursor.is_settled(position):
         return None
-    return "skipped" if position < outcomes.start_of(group) else _settled_as(marks)
+    return "skipped" if is_left_behind(leader, group, position, marks) else _settled_as(marks)
+
+
+def is_left_behind(leader: Partition, group: str, position: int, marks: Sequence[Mark]) -> bool:
+    """Tell whether a group was created or moved beyond a job, and has not run it again since."""
+    outcomes = leader.outcomes
+    return position < outcomes.start_of(group) and not any(
+        mark.is_rerun and mark.lsn > outcomes.start_lsn_of(group) for mark in marks
+    )
+
+
+def ended_state(
+    leader: Partition, group: str, position: int, state: str, marks: Sequence[Mark]
+) -> str:
+    """Return the state that a job had reached if a reset has left it behind, and otherwise `state`."""
+    is_behind = state == "skipped" and is_left_behind(leader, group, position, marks)
+    is_ended = is_behind and not leader.outcomes.is_skipped(group, position)
+    return _settled_as(marks) if is_ended else state
 
 
 def letter_of(leader: Partition, group: str, position: int, marks: Sequence[Mark]) -> bytes:
@@ -91,8 +108,7 @@ def status_of(
 ) -> JobStatus:
     """Return a job's status, given its `state` and its own marks. No other code decides that (I45)."""
     outcomes = leader.outcomes
-    if state == "skipped" and position < outcomes.start_of(group):
-        state = state if outcomes.is_skipped(group, position) else _settled_as(marks)
+    state = ended_state(leader, group, position, state, marks)
     noted = deciding_mark(marks) if marks else None
     if state != "acked":
         resolved = noted.outcome if noted and state == "dead" and noted.is_resolution else None

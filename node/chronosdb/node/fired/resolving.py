@@ -16,7 +16,14 @@ import trio
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
 from chronosdb.node.fired.locating import readable
-from chronosdb.node.fired.outcomes import MarkReader, letter_of, settled_state, status_of
+from chronosdb.node.fired.outcomes import (
+    MarkReader,
+    ended_state,
+    is_left_behind,
+    letter_of,
+    settled_state,
+    status_of,
+)
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.partition.partition import Partition
@@ -155,9 +162,10 @@ class _Change:
         leader = self._leader
         name = one.job.group
         first = max(leader.first_position, leader.events.compacted_end)
-        if name not in leader.groups or one.position < max(first, leader.outcomes.start_of(name)):
+        if name not in leader.groups or one.position < first:
             return "unfit"
         letter_id = one.job.letter_id
+        is_behind = is_left_behind(leader, name, one.position, marks)
         if letter_id and letter_id != letter_of(leader, name, one.position, marks):
             reruns = [row for row, mark in enumerate(marks) if mark.is_rerun]
             is_earlier = any(
@@ -165,19 +173,41 @@ class _Change:
                 or letter_id == letter_of(leader, name, one.position, marks[row + 1 :])
                 for row in reruns
             )
-            return "passed" if is_earlier else "unfit"
+            if is_earlier or not is_behind:
+                return "passed" if is_earlier else "unfit"
+        if one.position in self._chosen.get(name, ()):
+            return "passed"
+        return self._after_reset(one, marks) if is_behind else self._in_course(one, marks)
+
+    def _in_course(self, one: _Placed, marks: Sequence[Mark]) -> Resolution:
+        """Decide on a job that no reset has left behind."""
+        leader = self._leader
+        name = one.job.group
         if self.is_settling(one):
             raise Overloaded(f"a job of group {name!r} is just ending; try again")
         state = settled_state(leader, name, one.position, marks)
-        if state is None or one.position in self._chosen.get(name, ()):
+        if state is None:
             return "passed"
         has_failed = status_of(leader, name, one.position, state, marks) in failed_jobs.STATUSES
         if self._action != "rerun":
             return "done" if has_failed and state == "dead" else "passed"
         if not (has_failed or state == "dead"):
             return "passed"
-        waiting = len(leader.groups[name].reruns or ()) + len(self._chosen.get(name, ()))
-        return "done" if waiting < RERUNS_MAX and (letter_id or state != "dead") else "unfit"
+        is_fit = self._has_room(name) and (one.job.letter_id or state != "dead")
+        return "done" if is_fit else "unfit"
+
+    def _after_reset(self, one: _Placed, marks: Sequence[Mark]) -> Resolution:
+        """Decide on a job that ended before a reset, which has made its letter's id unknowable."""
+        where = self._leader, one.job.group, one.position
+        state = ended_state(*where, settled_state(*where, marks) or "waiting", marks)
+        has_failed = status_of(*where, state, marks) in failed_jobs.STATUSES
+        is_fit = has_failed and (state == "dead" or not one.job.letter_id)
+        has_room = self._action != "rerun" or self._has_room(one.job.group)
+        return "done" if is_fit and has_room else "unfit"
+
+    def _has_room(self, name: str) -> bool:
+        waiting = len(self._leader.groups[name].reruns or ()) + len(self._chosen.get(name, ()))
+        return waiting < RERUNS_MAX
 
     def _written(self, outcome: Outcome, error: ChronosError | None) -> None:
         leader = self._leader

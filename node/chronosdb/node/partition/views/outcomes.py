@@ -360,6 +360,10 @@ class Outcomes(View):
         """Return the position at which a group began, or 0 if its GROUP record is deleted."""
         return self._created_at.get(group, (0, 0))[1]
 
+    def start_lsn_of(self, group: str) -> int:
+        """Return the LSN of the record that `start_of` refers to."""
+        return self._created_at.get(group, (0, 0))[0]
+
     def is_skipped(self, group: str, position: int) -> bool:
         """Tell whether a group was created or moved beyond a position that it had not settled."""
         resets = self._resets.get(group)
