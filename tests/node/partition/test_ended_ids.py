@@ -111,8 +111,10 @@ async def test_a_transaction_follows_the_same_rule(clock):
     async with topic_broker(clock, topic=WINDOW, **NODE) as (node, client):
         await end_long_timers(node, client)
         async with node.library() as db:
+            with pytest.raises(Conflict, match="would store nothing"):
+                async with db.transaction() as tx:
+                    tx.publish("t", b"fired", message_id="fired", at=DUE_MS)
             async with db.transaction() as tx:
-                tx.publish("t", b"fired", message_id="fired", at=DUE_MS)
                 tx.publish("t", b"moved", message_id="moved", after=60)
             await node.wait(1000)
             assert (await db.get("t", "fired")).offset == 0
