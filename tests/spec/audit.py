@@ -160,8 +160,11 @@ async def jobs(world, model):
         expect("job's name", found.get("task"), event.content.task)
         endings = [model.status(group, event) for group in model.groups.values()]
         is_old = model.now - event.published > model.settings.window
-        if is_old and model.settings.cleanup == "compact" and found["status"] == "unknown":
-            continue
+        if is_old and model.settings.cleanup == "compact":
+            place = found["partition"], found["offset"]
+            told = await world.db.story(TOPIC, found["message_id"], place=place)
+            if found["status"] == "unknown" or told is None or told.position is None:
+                continue  # Compaction has dropped the notes of its ending.
         if any(group.outcomes[event].successor for group in model.groups.values()):
             continue  # Its copy stands for it.
         if "failed" in (found["status"], *endings):

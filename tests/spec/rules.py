@@ -500,9 +500,11 @@ class Rules:
         failed = [(one.event.partition, one.event.offset) async for one in listing]
         place = letter.event.partition, letter.event.offset
         replay = self.world.db.replay(TOPIC, by="fired")
-        return place not in failed and place in [
-            (one.partition, one.offset) async for one in replay
-        ]
+        ids = {(one.partition, one.offset): one.message_id async for one in replay}
+        if place in failed or place not in ids:
+            return False
+        story = await self.world.db.story(TOPIC, ids[place], place=place)
+        return story.position is not None  # Otherwise compaction has passed over it.
 
     # ---- consuming ---------------------------------------------------------------------------
 
