@@ -48,7 +48,7 @@ from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.event import check_message_id
 from chronosdb.wire.messages.base import Count, PartitionId
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
@@ -304,9 +304,18 @@ async def run_again(call: Call, topic: Name, body: FailedEvent) -> Rerun:
 
     A job that runs again already, or has done so, is left alone. One that has never failed gives 409.
     """
-    find = partial(IdWalk.find_story, place=(body.partition, body.offset), group=body.group)
-    found = await call.walk_id(Action.READ, topic, (body.message_id, None), find)
-    place = body.partition if found is None else found[0], body.offset  # A split may have moved it.
-    request = RerunJob(topic, *place, check_message_id(body.message_id), body.group)
-    groups = await call.retry(call.session.rerun, request)
-    return Rerun(body.message_id, *place, groups, duplicate=not groups)
+
+    async def run_in(partition: int) -> Rerun:
+        place = partition, body.offset
+        request = RerunJob(topic, *place, check_message_id(body.message_id), body.group)
+        groups = await call.retry(call.session.rerun, request)
+        return Rerun(body.message_id, *place, groups, duplicate=not groups)
+
+    try:
+        return await run_in(body.partition)
+    except NotFound:  # A split may have moved it.
+        find = partial(IdWalk.find_story, place=(body.partition, body.offset), group=body.group)
+        found = await call.walk_id(Action.READ, topic, (body.message_id, None), find)
+        if found is None or found[0] == body.partition:
+            raise
+    return await run_in(found[0])
