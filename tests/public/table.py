@@ -476,7 +476,7 @@ OPERATIONS = [
             **in_states("queued", "http.replay", on_route("GET", "/replay", limit=1000)),
             **in_states("queued", "http.replay by name", on_route("GET", "/replay", task="a")),
             **in_states(
-                "queued dead", "http.replay by outcome", on_route("GET", "/replay", **FAILED)
+                "queued dead", "http.replay by status", on_route("GET", "/replay", **FAILED)
             ),
         },
         single={

@@ -6,7 +6,7 @@ from operator import attrgetter
 MINE = "mine"
 FIRED = "queued running retrying"
 RARE_KEY = {"key": MINE}
-FAILED = {"by": "fired", "newest_first": True, "outcome": "failed"}
+FAILED = {"by": "fired", "newest_first": True, "status": "failed"}
 
 
 def first_ids(count):
