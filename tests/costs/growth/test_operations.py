@@ -25,16 +25,15 @@ MORE_WAITS = {
     # A page of 512 events ends their deliveries, and only then erases them.
     "erase, queued": 8,
     "erase, retrying": 20,
-    "erase, dead": 38,
-    # A thousand letters are copied, and only then marked.
-    "dlq.retry, dead": 12,
-    "dlq.redrive, dead": 16,
-    "dlq.purge, dead": 6,
-    # One request names at most 256 letters.
-    "dlq.retry by name, dead": 34,
-    "http.retry_dead_letters, dead": 34,
+    "erase, dead": 54,
+    # A commit runs 64 jobs again, or notes 128 as resolved. Only then are their letters marked.
+    "dlq.retry, dead": 72,
+    "dlq.retry by name, dead": 50,
+    "dlq.redrive, dead": 51,
+    "dlq.purge, dead": 38,
+    "http.retry_dead_letters, dead": 81,
+    "http.purge_dead_letters, dead": 50,
     # These routes make a request for each 256 events.
-    "http.purge_dead_letters, dead": 18,
     "http.reschedule_events, pending": 16,
     "http.reschedule_events by name, pending": 8,
 }

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -33,7 +33,7 @@ from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters, RetryLetters
-from chronosdb.node.peers.task_messages import FailedJob, ResolveJobs
+from chronosdb.node.peers.task_messages import FailedJob, ResolveAction, ResolveJobs
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
@@ -59,8 +59,6 @@ _RETRY_PAGES: Final = 4
 _GATHERED_RUNS: Final = 64
 #: A redriven dead letter counts as acked, because its event is back in the source topic.
 _SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason.PURGED}
-
-_Action: TypeAlias = Literal["rerun", "purged", "redriven"]
 
 
 class DeadLetters:
@@ -117,7 +115,7 @@ class DeadLetters:
     async def settle(self, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
         """Record that letters were redriven or purged, so that they are no longer listed."""
         runs = RunSet(decode_runs(request.runs))
-        action: _Action = "purged" if request.outcome == "purged" else "redriven"
+        action: ResolveAction = "purged" if request.outcome == "purged" else "redriven"
         start = 0
         while self._has_level and (left := runs.overlaps(start, leader.end_position)):
             page = await read_page(leader, left[0][0], min(MAX_PAGE_ROWS, left[-1][1] - left[0][0]))
@@ -176,7 +174,7 @@ class DeadLetters:
         return self._broker.feature_level >= ResolveJobs.level
 
     async def _resolve(
-        self, leader: Partition, letters: Sequence[Letter], action: _Action
+        self, leader: Partition, letters: Sequence[Letter], action: ResolveAction
     ) -> list[Letter]:
         """Have the jobs of some letters changed, and return the letters whose jobs are unfit."""
         info = self._metadata.view.topics.get(leader.id.topic.removesuffix(SUFFIX))

@@ -1,13 +1,14 @@
 """Runs failed jobs again in their places, and notes what has become of their dead letters (I47).
 
 A RERUN record makes a job unsettled again in one group, with a retry whose attempts go on counting.
-Each request is decided in a commit of its own, where the marks are those of all earlier records. So
+Each record is decided in a commit of its own, where the marks are those of all earlier records. So
 it changes no job that has just got another ending, and can safely be repeated.
 """
 
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
+from itertools import batched
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -36,7 +37,13 @@ from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.outcomes import Mark
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.node.peers.task_messages import FailedJob, JobsResolved, Resolution, ResolveJobs
+from chronosdb.node.peers.task_messages import (
+    FailedJob,
+    JobsResolved,
+    Resolution,
+    ResolveAction,
+    ResolveJobs,
+)
 from chronosdb.sched import RunSet
 from chronosdb.sched.retry import ATTEMPTS_MAX
 from chronosdb.wal import Draft
@@ -47,6 +54,9 @@ RERUNS_MAX: Final = 100_000
 #: How long a request waits for the jobs that are just becoming dead letters, and how often it looks.
 _SETTLING_S: Final = 2.0
 _LOOK_S: Final = 0.005
+#: The jobs of one commit, which is decided and applied in one step (I40).
+_STEP_RERUNS: Final = 64
+_STEP_NOTES: Final = 128
 #: The most that one job takes in a record, with a group of its own.
 _JOB_BYTES: Final = 320
 
@@ -73,14 +83,17 @@ async def resolve_jobs(
     for name in {one.job.group for one in placed} & leader.groups.keys():
         if leader.deliveries.opened_group(name) is None:  # Only an open group settles letters.
             consumers.open_group(leader, name, modes[name])
-    change = _Change(leader, request, placed)
-    with trio.move_on_after(_SETTLING_S):
-        while any(map(change.is_settling, placed)):
-            await trio.sleep(_LOOK_S)
-            leader.check_serving()
-    if placed:
+    resolutions: list[Resolution] = ["unfit"] * len(request.jobs)
+    step = _STEP_RERUNS if request.action == "rerun" else _STEP_NOTES
+    settled_s = trio.current_time() + _SETTLING_S
+    for some in batched(placed, step, strict=False):
+        change = _Change(leader, request.action, some, resolutions)
+        with trio.move_on_at(settled_s):
+            while any(map(change.is_settling, some)):
+                await trio.sleep(_LOOK_S)
+                leader.check_serving()
         await await_callback_in_time(change.submit)
-    return JobsResolved(change.resolutions)
+    return JobsResolved(resolutions)
 
 
 async def _place(leader: Partition, jobs: Sequence[FailedJob]) -> list[_Placed]:
@@ -107,13 +120,19 @@ async def _place(leader: Partition, jobs: Sequence[FailedJob]) -> list[_Placed]:
 
 
 class _Change:
-    """One request's record."""
+    """The record for some jobs of a request. It fills in their `resolutions`."""
 
-    def __init__(self, leader: Partition, request: ResolveJobs, placed: list[_Placed]) -> None:
+    def __init__(
+        self,
+        leader: Partition,
+        action: ResolveAction,
+        placed: Sequence[_Placed],
+        resolutions: list[Resolution],
+    ) -> None:
         self._leader = leader
-        self._action = request.action
+        self._action = action
         self._placed = placed
-        self.resolutions: list[Resolution] = ["unfit"] * len(request.jobs)
+        self._resolutions = resolutions
         #: By group and position: the jobs that the record changes, and their last attempts.
         self._chosen = defaultdict[str, dict[int, tuple[_Placed, int]]](dict)
 
@@ -138,7 +157,7 @@ class _Change:
         reader = MarkReader(self._leader)
         for one in self._placed:
             marks = reader.now(one.job.group, one.position)
-            self.resolutions[one.row] = resolution = self._resolution(one, marks)
+            self._resolutions[one.row] = resolution = self._resolution(one, marks)
             if resolution == "done":
                 attempts = (mark.noted[0] for mark in marks if mark.is_failure or mark.is_rerun)
                 last = max([1, one.job.attempts, *attempts])

@@ -65,6 +65,7 @@ class FailedJob(Struct, frozen=True, array_like=True):
 #: "passed" if a job has had such a change already, or has not failed after all. "unfit" if it is
 #: gone, or cannot be changed in its place.
 Resolution: TypeAlias = Literal["done", "passed", "unfit"]
+ResolveAction: TypeAlias = Literal["rerun", "purged", "redriven"]
 
 
 class JobsResolved(Message, frozen=True, array_like=True, tag=931):
@@ -82,7 +83,7 @@ class ResolveJobs(m.Call[JobsResolved], frozen=True, array_like=True, tag=930):
 
     topic: Name
     partition: PartitionId
-    action: Literal["rerun", "purged", "redriven"]
+    action: ResolveAction
     jobs: Annotated[list[FailedJob], Meta(max_length=MAX_RESULTS)]
 
 
