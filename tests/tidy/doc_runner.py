@@ -140,4 +140,4 @@ async def run_page(page: str, address: str) -> None:
                 else:
                     await trio.to_thread.run_sync(exec, code, {"__name__": "__main__"})
             if step.output:
-                assert printed.getvalue() == step.output
+                assert printed.getvalue() == step.output, (page, printed.getvalue(), step.output)
