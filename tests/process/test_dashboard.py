@@ -816,7 +816,8 @@ def test_run_the_failures_of_one_error_again_and_only_once(page, site):
         again = [events.receive(30) for _ in range(22)]
         assert sorted(event.payload.decode() for event in again) == reasons[:22]
         assert "0" in [event.message_id for event in again]
-        act(page, "Run again", "Rerun 22 jobs?", "Reran 0 jobs. Skipped 22.")
+        page.reload()  # Those jobs are no failures any more.
+        act(page, "Run again", "Rerun 1 job?", "Reran 1 job.")
 
 
 @pytest.mark.long

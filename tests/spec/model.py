@@ -725,7 +725,9 @@ class Model:
             ended = None if old.state in {*UNFINISHED, "skipped"} else old.state
             ended = old.settled_as or ended
             if ended == "dead" and old.successor is None:  # Its letter still reaches it.
-                old.state, old.settled_as, old.lingers = "skipped", ended, False
+                old.state = "skipped"
+                old.settled_as = ended
+                old.lingers = False
                 group.outcomes[event] = old
             else:
                 group.outcomes[event] = replace(
@@ -1030,7 +1032,8 @@ class Model:
         outcome = letter.outcome
         if reaches_job:
             outcome.attempt = outcome.logged_attempt = outcome.rerun_attempt = outcome.attempt + 1
-            outcome.state, outcome.settled_as = "retrying", None
+            outcome.state = "retrying"
+            outcome.settled_as = None
             outcome.retry_at = outcome.counted = 0
             letter.event.removable = False
         else:

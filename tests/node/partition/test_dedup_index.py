@@ -99,7 +99,7 @@ def test_lookups_are_right_at_every_step_of_a_checkpoint_and_after_a_crash_there
     model.pending = PendingSet()
     for _ in range(100):
         save(model.index, model.store, model.stop)
-    assert [key for key, _ in model.store.scan()] == [b"ended:all", b"ids:"]
+    assert [key for key, _ in model.store.scan()] == [b"ended:all", b"ids:", b"lingers:all"]
 
 
 @pytest.mark.long
