@@ -318,10 +318,15 @@ class Model:
         return event.state == "pending" or self.now - event.published < self.settings.window
 
     def _has_ended_lately(self, event):
-        """Tell whether an event fired before the dedup window, and one up to it ended inside that."""
+        """Tell whether an event fired before the dedup window, and one up to it ended inside that.
+
+        Events that fire at one time in a partition are forgotten together.
+        """
         return not self._is_recent(event) and any(
-            other.position <= event.position and self.now - ended <= self.settings.window
+            other.position <= event.position
+            or (other.partition, other.ended) == (event.partition, event.ended)
             for other, ended in self._ends.items()
+            if self.now - ended <= self.settings.window
         )
 
     def _is_recent(self, event):
