@@ -8,7 +8,6 @@ import trio
 from chronosdb.client import AuthError, ChronosError, NotFound, Timeout
 from chronosdb.node.api.operations import waiting
 from chronosdb.node.fired import leader_waits, locating
-from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.wal import DiskFull
 from tests.node.fired.reporting import MOVES, STAYS, abandon, start_acked
@@ -231,7 +230,7 @@ async def test_a_short_wait_tells_the_same_story_without_reading(db, monkeypatch
     async with consume(db) as events:
         event = await anext(events)
         with monkeypatch.context() as patch:
-            patch.delattr(Fetcher, "in_thread")
+            patch.delattr(leader_waits.LeaderWaits, "_step")
             async with waiter(db, group="g") as ended:
                 event.report("succeeded", result=result)
     assert ended == [await db.story("t", "a", group="g")]

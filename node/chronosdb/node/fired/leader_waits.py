@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.fired.short_waits import ShortWait
 from chronosdb.node.fired.stories import GATHERED, NO_EVENT, Stories
 from chronosdb.node.fired.watching import Waiter, Watch
 from chronosdb.node.partition.partition import Partition
@@ -60,7 +61,8 @@ class _Wait(Waiter):
         #: None once it is answered or given up.
         self.then: Callable[[Answer], None] | None = then
         self.wake = wake
-        self.is_watched = False
+        #: What its partition's `Watch` has for it, if anything.
+        self.watched: Waiter | None = None
         #: The results that it has been told of since its last step, which then need no read.
         self.notes: tuple[FailureNote, ...] = ()
         #: Whether it has a step queued or running, and whether another must follow that.
@@ -127,20 +129,32 @@ class LeaderWaits:
         self.check_room()
         self.count += 1
         wait = _Wait(leader, request, then, self._resume)
-        self._wake(wait)
+        if (short := ShortWait.of(leader, request)) is None:
+            self._wake(wait)
+        else:
+            short.then = partial(self._after_short, wait)
+            assert short.firing is not None
+            self._watch(wait, short).place(short, short.firing.position)
         return partial(self._end, wait, None)
 
-    def _watch(self, wait: _Wait) -> Watch:
+    def _after_short(self, wait: _Wait, story: m.StoryReply | None) -> None:
+        if story is None:
+            self._unwatch(wait)
+            self._resume(wait)
+        else:
+            self._end(wait, story)
+
+    def _watch(self, wait: _Wait, waiter: Waiter) -> Watch:
         leader = wait.leader
         watch = self._watches.get(leader) or self._watches.setdefault(leader, Watch(leader))
-        watch.add(wait)
-        wait.is_watched = True
+        watch.add(waiter)
+        wait.watched = waiter
         return watch
 
     def _unwatch(self, wait: _Wait) -> None:
-        if wait.is_watched and self._watches[wait.leader].remove(wait):
+        if wait.watched is not None and self._watches[wait.leader].remove(wait.watched):
             del self._watches[wait.leader]
-        wait.is_watched = False
+        wait.watched = None
 
     def _end(self, wait: _Wait, answer: Answer | None) -> None:
         """Answer a waiter, or give it up. If it has a step, that calls this again at its end."""
@@ -210,14 +224,14 @@ class LeaderWaits:
     async def _step(self, wait: _Wait) -> Answer | float:
         """Return a waiter's story if that has ended, or else for how many seconds it may sleep."""
         leader = wait.leader
-        if not wait.is_watched:
+        if wait.watched is None:
             if (known := await self._stories.find(leader, wait.request)) is None:
                 return m.StoryReply(NO_REQUEST, NO_EVENT)
             found, ((stored, row, _), wait.firing, _) = known
             wait.offset = found.offset
             wait.request = replace(wait.request, offset=found.offset)
             wait.expires_ms = inf if (at_ms := stored.batch.expires(row)) is None else at_ms
-            await self._place(self._watch(wait), wait)
+            await self._place(self._watch(wait, wait), wait)
         if wait.is_stored and (left_s := await self._time_left_s(wait)) > 0:
             return left_s
         notes, wait.notes = wait.notes, ()

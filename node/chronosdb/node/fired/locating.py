@@ -49,12 +49,13 @@ def in_memory(leader: Partition, offset: int, firing: Firing | None) -> Located 
         return None
     if event_state(leader.timers, offset) is not EventState.FIRED:
         return Located(event)
-    firing = firing or _recent_firing(leader, offset)
+    firing = firing or recent_firing(leader, offset)
     is_unsaved = firing is not None and firing.position >= leader.outcomes.saved_end
     return Located(event, firing) if is_unsaved else None
 
 
-def _recent_firing(leader: Partition, offset: int) -> Firing | None:
+def recent_firing(leader: Partition, offset: int) -> Firing | None:
+    """Return where an event has fired, if that is in the latest records."""
     position = leader.end_position - 1
     for _ in range(RECENT_RECORDS):
         fired = leader.events.cached.fire(position)
