@@ -197,6 +197,12 @@ def test_a_limit_lets_events_wait_only_while_it_is_reached(starts, limits, rules
     assert broken(*case(starts, workers=2, limits=limits)) == rules
 
 
+@pytest.mark.parametrize(("interval_s", "rules"), [(0.01, set()), (2, {"no_idle_capacity"})])
+def test_a_call_that_takes_no_time_uses_a_limit_for_one_round_trip(interval_s, rules):
+    starts = paced(interval_s, int(4 / interval_s))
+    assert broken(*case(starts, workers=2, limits={"concurrency": 1})) == rules
+
+
 @pytest.mark.parametrize(("interval_s", "is_broken"), [(1.2, False), (2.4, True)])
 def test_a_rate_must_be_reached_beside_less_urgent_jobs(interval_s, is_broken):
     others = [(Job(f"s.{50 + n}", "s", 0.6, is_side=True), n * 0.6) for n in range(50)]

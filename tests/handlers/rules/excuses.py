@@ -126,7 +126,9 @@ def limit_is_reached(view, is_side):
         return []
     calls = [one for one in view.calls if one.job.is_side == is_side]
     found = view.limited("pause")
-    running = [(one.start_s, _freed_s(view, one)) for one in calls]
+    # A call that takes no time still counts until its ack has reached the node.
+    transit_s = view.around.transit_s
+    running = [(one.start_s, max(_freed_s(view, one), one.start_s + transit_s)) for one in calls]
     for limit, *period in view.timeline("concurrency"):
         reached = at_least(limit, running) if limit < inf else []
         # The leases of a partition that is split count twice, until its next leader has them.
