@@ -10,6 +10,7 @@ import trio
 
 from chronosdb.client import InvalidArgument, NotFound
 from chronosdb.client.cli.replay import _print
+from chronosdb.node.fired import resolving
 from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.integrity.republish import Republisher
 from chronosdb.wire import Row, partition_for
@@ -25,7 +26,14 @@ from tests.support.in_process import topic_broker
 from tests.support.kafka import kafka_broker, record
 
 
-async def test_only_the_failed_group_gets_the_original_event_even_after_a_crash(clock):
+@pytest.fixture(params=["in place", "as a copy"])
+def is_copy(request, monkeypatch):
+    if request.param == "as a copy":
+        monkeypatch.setattr(resolving, "RERUNS_MAX", 0)
+    return request.param == "as a copy"
+
+
+async def test_only_the_failed_group_gets_the_original_event_even_after_a_crash(clock, is_copy):
     async with topic_broker(clock, topic=ONCE) as (node, _), node.library() as db:
         await db.publish("t", b"p", message_id="a", key=b"k", meta={"group": "own"})
         await read(db, "billing")
@@ -38,7 +46,7 @@ async def test_only_the_failed_group_gets_the_original_event_even_after_a_crash(
         assert got.message_id == "a"
         assert got.payload == b"p"
         assert got.key == b"k"
-        assert got.attempt == 2
+        assert got.attempt == (1 if is_copy else 2)
         assert got.meta == {"group": "own"}
         assert ids(await read(db, "billing")) == ["b"]
         assert ids(await read(db, "new")) == ["a", "b"]
@@ -79,6 +87,7 @@ async def test_events_that_fail_again_during_a_paced_retry_are_retried_once(cloc
         assert [(e.message_id, e.meta) for e in await read(db, "g")] == [(n, {}) for n in names]
 
 
+@pytest.mark.usefixtures("is_copy")
 async def test_an_interrupted_retry_delivers_once(clock, monkeypatch):
     settle = DeadLetters._mark
     calls = count()

@@ -136,8 +136,9 @@ async def test_a_report_from_before_a_reset_has_no_effect(db):
     async with consume(db, reserves=True) as events:
         event = await start_acked(events)
     await db.reset_group("t", "g", to="earliest")
-    assert await drained(db) == "a"
     event.report("failed")
+    assert (await told(db)).status == "waiting"
+    assert await drained(db) == "a"
     assert (await told(db)).status == "succeeded"
 
 

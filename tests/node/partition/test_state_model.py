@@ -307,3 +307,12 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
 
 TestPartitionState = pytest.mark.long(PartitionStateAgainstDictionaries.TestCase)
 TestPartitionState.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)
+
+
+def test_a_checkpoint_leaves_out_a_record_that_is_not_applied_yet():
+    machine = PartitionStateAgainstDictionaries()
+    machine.start(timer_bytes=1 << 20, save_every=1 << 20)
+    machine.checkpoint_while_a_group_is_written([50])
+    machine.crash("as saved")
+    assert not machine.state.is_rebuilt
+    machine.pending_events_match()

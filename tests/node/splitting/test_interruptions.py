@@ -10,6 +10,7 @@ import trio
 from chronosdb.client import ChronosError, Conflict, InvalidArgument
 from chronosdb.node.replication import leader
 from chronosdb.node.splitting.copier import Copier
+from chronosdb.node.splitting.splits import Splits
 from chronosdb.wal import DiskFull
 from tests.node.splitting.support import KEYS, drain, fill, folders
 from tests.support.http_api import Api
@@ -121,6 +122,9 @@ async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split
         ends.add(copier.end_lsn)
         original(copier, keep=keep)
 
+    async def stay_in_phase(*_):
+        await trio.sleep(0.1)
+
     ends = set()
     monkeypatch.setattr(Copier, "finish", finish)
     async with cluster(clock, lease_grace_ms=0) as nodes, nodes.library(timeout_s=30) as db:
@@ -129,8 +133,8 @@ async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split
         leader, stale = (name for name in nodes.nodes if name != controller)
         await db.cluster.transfer(leader, topic="t", partition=0)
         await fill(db, "old")
-        async with db.consume("t", group="held", mode="shared") as events:
-            await events.receive(1)  # The split waits for this job.
+        with monkeypatch.context() as patch:
+            patch.setattr(Splits, "_step", stay_in_phase)
             await db.split_topic("t", 2, wait=False)
             await trio.sleep(1)
             nodes.hosts.isolate(stale, [controller, leader])
