@@ -12,6 +12,7 @@ from kio.serial import entity_reader
 
 from chronosdb.node.configuration.config import Address
 from chronosdb.node.frontends.kafka.schema import API_KEYS, schemas_of
+from chronosdb.node.groups.kafka.transfers import TRANSFER_S
 from tests.support.in_cluster import Node, unstarted_cluster
 from tests.support.in_process import broker
 
@@ -143,6 +144,6 @@ async def kafka_cluster(_clock, **settings):
         for name, node in nodes.nodes.items():
             node.settings["kafka_listen"] = Address(name, PORT)
         await nodes.start()
-        await trio.sleep(2)
+        await trio.sleep(2 + TRANSFER_S)  # Until no node expects groups to return to it.
         await nodes.topic()
         yield nodes

@@ -219,9 +219,9 @@ async def test_a_node_with_a_full_disk_stops_and_its_members_join_again(node, ca
 
 
 @pytest.mark.parametrize(
-    ("refusals", "answer"), [(2, ErrorCode.none), (100, ErrorCode.unknown_member_id)]
+    ("refusals", "answer"), [(20, ErrorCode.none), (1000, ErrorCode.unknown_member_id)]
 )
-async def test_a_refused_transfer_of_a_group_is_tried_a_few_times(
+async def test_a_refused_transfer_of_a_group_is_tried_for_some_seconds(
     autojump_clock, monkeypatch, refusals, answer
 ):
     keep = transfers.Transfers._keep
@@ -264,6 +264,38 @@ async def test_a_member_asks_again_while_its_group_may_be_on_its_way_back(nodes)
     assert await members[0].heartbeat() is ErrorCode.not_coordinator
     await trio.sleep(transfers.TRANSFER_S + 1)
     assert await members[0].heartbeat() is ErrorCode.unknown_member_id
+
+
+async def test_members_wait_for_a_group_that_returns_slowly(autojump_clock, monkeypatch):
+    keep = transfers.Transfers._keep
+
+    async def keep_slowly(*arguments):
+        await trio.sleep(2)
+        return await keep(*arguments)
+
+    monkeypatch.setattr(transfers.Transfers, "_keep", keep_slowly)
+    async with kafka_cluster(autojump_clock) as nodes:
+        home = await coordinator(nodes)
+        members = await stable_pair(home)
+        await home.stop()
+        await home.start()
+        await trio.sleep(0.3)
+        await reconnect(members, home)
+        with trio.fail_after(3):
+            while (answer := await members[0].commit(1)) is ErrorCode.not_coordinator:
+                await trio.sleep(0.1)
+        assert answer is ErrorCode.none
+
+
+async def test_a_returned_group_outlasts_its_offer(nodes, monkeypatch):
+    monkeypatch.setattr(transfers, "_OFFER_S", 1)
+    home = await coordinator(nodes)
+    members = await stable_pair(home)
+    await home.stop()
+    await home.start()
+    await trio.sleep(2)
+    await reconnect(members, home)
+    assert await members[0].commit(1) is ErrorCode.none
 
 
 async def test_a_produce_that_arrives_during_a_stop_is_not_stored(node, raw):

@@ -69,7 +69,7 @@ class Coordinator:
         #: An upper bound of the groups' memory, recounted when it reaches the limit.
         self._nbytes = 0
         self._takeover_ends_s = 0.0
-        self._transfers = Transfers(fanout)
+        self._transfers = Transfers(fanout, self._take_offer)
         #: Until when the groups of this node may still be on their way back to it.
         self._returning_until_s = 0.0
 
@@ -77,7 +77,7 @@ class Coordinator:
         """Expire members, discard unused groups and pass on reassigned ones, until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._fanout.has_peers:
-                nursery.start_soon(self._follow_nodes)
+                nursery.start_soon(self._follow_nodes, nursery)
             await self._expire()
 
     async def _expire(self) -> None:
@@ -95,7 +95,7 @@ class Coordinator:
                     else:
                         group.expire(now_s)
 
-    async def _follow_nodes(self) -> None:
+    async def _follow_nodes(self, nursery: trio.Nursery) -> None:
         me = self._fanout.me
         known = self._nodes()
         while True:
@@ -107,13 +107,12 @@ class Coordinator:
                 self._returning_until_s = trio.current_time() + TRANSFER_S
             known = nodes
             for name in self._transfers.offered():
-                if _choose(name, nodes) == me:
-                    self._take_offer(name)
+                self._take_offer(name)
             moved = {name: node for name in self._groups if (node := _choose(name, nodes)) != me}
             encoded = self._remove(moved)
-            await self._transfers.send(
-                {name: (data, [moved[name]]) for name, data in encoded.items() if moved[name]}
-            )
+            offers = {name: (data, [moved[name]]) for name, data in encoded.items() if moved[name]}
+            if offers:
+                nursery.start_soon(self._transfers.send, offers)
 
     def give_up(self) -> dict[str, bytes]:
         """Remove all groups, and return them for `restore`. The Kafka port must be closed."""
@@ -146,6 +145,8 @@ class Coordinator:
         return {name: data for name in names if (data := self._groups.pop(name).hand_over(now_s))}
 
     def _take_offer(self, name: str) -> None:
+        if self.node_of(name) != self._fanout.me:
+            return  # The offer stays until its sender has left.
         if (offer := self._transfers.take(name)) is not None and name not in self._groups:
             self._continue(name, *offer)
 
