@@ -50,7 +50,7 @@ def test_every_public_session_method_is_a_declared_operation():
     public = {name for name in dir(Session) if not name.startswith("_")}
     awaitable_wrappers = {"subscribe", "ack", "nack"}
     for_connections = {"wake", "close", "stall_limits", "set_silent", "blocks_partitions"}
-    for_connections |= {"note_lost_relay", "note_timeout", "note_unread_input", "has_hung_up"}
+    for_connections |= {"note_lost_relay", "note_timeout", "note_unread_input"}
     assert public - awaitable_wrappers - for_connections - {"on_leader"} == {
         one.method.__name__ for one in METHODS.values()
     }

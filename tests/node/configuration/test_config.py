@@ -37,7 +37,6 @@ OTHER = {
     "kafka_advertise": "broker.test:9092",
     "kafka_auto_create": "false",
     "kafka_partitions": "6",
-    "kafka_rejoin_grace": "15s",
     "insecure_i_know": "true",
     "tls_cert": "n1.pem",
     "tls_key": "n1.key",
@@ -288,6 +287,20 @@ def test_wheel_size_must_be_a_power_of_two() -> None:
 
 def test_a_missing_file_is_refused() -> None:
     assert problem("--config", "no.toml") == "cannot read no.toml: No such file or directory"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "given"),
+    [
+        (("--kafka-rejoin-grace", "15s"), {}),
+        ((), {"environ": {"CHRONOS_KAFKA_REJOIN_GRACE": "15s"}}),
+        (("--config", "node.toml"), {"node": '[kafka]\nrejoin_grace = "15s"'}),
+    ],
+)
+def test_a_removed_setting_says_what_to_do(arguments, given) -> None:
+    said = problem(*arguments, **given)
+    assert said.startswith("delete ")
+    assert "session timeout" in said
 
 
 def test_a_misspelt_variable_is_refused() -> None:

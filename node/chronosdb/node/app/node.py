@@ -321,7 +321,7 @@ class Node:
             await nursery.start(_run_broker, broker, drained)
             await mode.start_heartbeats()
             await self._track_clock(nursery)
-            backend.coordinator.restore(*self._kafka_groups.take())
+            backend.coordinator.restore(self._kafka_groups.take())
             nursery.start_soon(scheduler.run)
             nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(_run_server, server, self.tls.wrap(listeners, TLS_REQUIRED), ended)
@@ -539,14 +539,7 @@ class Node:
         return scrubber
 
     def _coordinator(self, mode: NodeMode, consumers: Consumers) -> Coordinator:
-        return Coordinator(
-            mode.metadata,
-            mode.fanout,
-            consumers,
-            mode.may_lead,
-            self._env.random,
-            rejoin_grace_ms=self._config.kafka_rejoin_grace_ms,
-        )
+        return Coordinator(mode.metadata, mode.fanout, consumers, mode.may_lead, self._env.random)
 
     def _backend(
         self, identity: Identity, mode: NodeMode, broker: Broker, server: Server, load: LoopLoad

@@ -132,14 +132,6 @@ class Config:
         low="1",
         high=str(MAX_PARTITIONS_PER_TOPIC),
     )
-    kafka_rejoin_grace_ms: int = setting(
-        "0s",
-        DURATION,
-        "After a planned restart, the least time that a Kafka group waits for its members. It always "
-        "waits 3s after one has returned. 15s lets slow members keep their jobs, but a dead one's "
-        "partitions wait as long.",
-        high="30m",
-    )
     insecure_i_know: bool = setting(
         "false",
         BOOLEAN,
@@ -677,7 +669,7 @@ def load_config(argv: Sequence[str], environ: Mapping[str, str], read_file: Read
     Raises:
         ConfigError: a setting is unknown, malformed, out of range or contradicts another.
     """
-    parser = click.Command("chronos-node", params=_options(), add_help_option=False)
+    parser = NodeCommand("chronos-node", params=_options(), add_help_option=False)
     try:
         params = parser.make_context("chronos-node", list(argv)).params
     except click.UsageError as error:

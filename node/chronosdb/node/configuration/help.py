@@ -4,6 +4,8 @@ from typing import Final, override
 
 import click
 
+from chronosdb.node.configuration.removed import explain_removal
+
 #: The options that most nodes need, in the order in which the help shows them.
 _USUAL: Final = (
     "--data-dir",
@@ -24,7 +26,16 @@ _USUAL: Final = (
 
 
 class NodeCommand(click.Command):
-    """A command whose help lists the usual options before all others."""
+    """A command whose help lists the usual options first, and which knows the removed ones."""
+
+    @override
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            if removal := explain_removal(error.option_name, "the command line"):
+                raise click.UsageError(removal, ctx) from None
+            raise
 
     @override
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from chronosdb.node.configuration.removed import explain_removal
 from chronosdb.node.configuration.setting_kinds import DURATION, SIZE, Kind
 from chronosdb.wire.text import quoted
 
@@ -141,6 +142,8 @@ def resolve(
 
 def unknown_name(name: str, source: str, known: Iterable[str]) -> str:
     """Return the error message for an unknown setting, suggesting the closest known name."""
+    if removal := explain_removal(name, source):
+        return removal
     close = difflib.get_close_matches(name[:100], list(known), n=1)
     hint = f'did you mean "{close[0]}"?' if close else "chronos-node --help lists every setting"
     return f"unknown setting {quoted(name)} (from {source}); {hint}"

@@ -21,6 +21,7 @@ _FORMAT: Final = 1
 
 class _File(msgspec.Struct, frozen=True):
     format: int
+    #: Only 0.12.0 reads it, after a rollback.
     saved_ms: int
     #: Each group's encoded membership, by its name.
     groups: dict[str, bytes]
@@ -46,8 +47,8 @@ class KafkaGroupsFile:
             except DiskFull as error:
                 logger.warning("Kafka consumers will have to join their groups again: %s", error)
 
-    def take(self) -> tuple[dict[str, bytes], float]:
-        """Remove the file, and return its groups and their age in seconds."""
+    def take(self) -> dict[str, bytes]:
+        """Remove the file, and return its groups."""
         env = self._env
         try:
             file = read_json_file(env.disk, self._path, _DECODER, _FORMAT)
@@ -55,6 +56,6 @@ class KafkaGroupsFile:
             logger.warning("Kafka consumers have to join their groups again: %s", error)
             file = _File(_FORMAT, 0, {})
         if file is None:
-            return {}, 0.0
+            return {}
         env.disk.unlink(self._path)
-        return file.groups, max(0, env.clock.now_ms() - file.saved_ms) / 1000
+        return file.groups

@@ -12,7 +12,6 @@ from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wire.errors import Overloaded
 from tests.support.kafka import (
     RawKafka,
-    kafka_broker,
     kafka_cluster,
     produce_fields,
     record,
@@ -60,116 +59,41 @@ async def test_members_outlast_a_standalone_restart(node, instances):
     assert (await members[1].sync()).assignment == assignment(1)
 
 
-async def test_a_session_goes_on_while_the_node_is_down(node):
+async def test_a_dead_member_keeps_its_partitions_for_one_session_after_a_restart(node):
     leader, _gone = await stable_pair(node)
     await node.stop()
-    await trio.sleep(SESSION_S)
+    await trio.sleep(10 * SESSION_S)
     await node.start()
     await reconnect([leader], node)
-    assert await leader.heartbeats(2) is ErrorCode.none
+    assert await leader.heartbeats(SESSION_S - 1) is ErrorCode.none
     assert await leader.heartbeats(2) is ErrorCode.rebalance_in_progress
 
 
-async def test_a_member_that_has_hung_up_is_not_passed_on(node):
-    leader, gone = await stable_pair(node)
-    await gone.raw.stream.aclose()
-    assert await leader.heartbeats(1) is ErrorCode.none
+async def test_a_living_member_has_time_to_return(node):
+    leader, late = await stable_pair(node)
+    await late.raw.stream.aclose()
+    assert await leader.heartbeats(SESSION_S - 1) is ErrorCode.none
     await node.restart()
     await reconnect([leader], node)
-    assert await leader.commit(1) is ErrorCode.none
-    assert await leader.heartbeat() is ErrorCode.rebalance_in_progress
-    assert len((await leader.join()).members) == 1
+    assert await leader.heartbeats(SESSION_S - 1) is ErrorCode.none
+    await reconnect([late], node)
+    assert await late.commit(1) is ErrorCode.none
 
 
-async def test_a_member_that_has_changed_its_connection_is_passed_on(node):
-    members = await stable_pair(node)
-    former = members[1].raw
-    await reconnect(members[1:], node)
-    await members[1].heartbeat()
-    await former.stream.aclose()
-    await trio.sleep(0.1)
-    await node.restart()
-    await reconnect(members, node)
-    assert await members[1].heartbeat() is ErrorCode.none
-
-
-async def test_a_member_that_closes_in_turn_during_a_stop_is_passed_on(node):
-    members = await stable_pair(node)
-    node.threads.delay_s = lambda: 0.2
-    await members[1].raw.send("produce", 9, **produce_fields(record_batch(record())))
-    await trio.sleep(0.01)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(node.stop)
-        await trio.sleep(0.05)
-        await members[1].raw.stream.aclose()
-    await node.start()
-    await reconnect(members, node)
-    assert await members[1].heartbeat() is ErrorCode.none
-
-
-async def test_a_member_that_dies_during_a_restart_is_missed_within_a_heartbeat_interval(node):
-    leader, _gone = await stable_pair(node)
-    await node.restart()
-    await trio.sleep(1.25)
-    await reconnect([leader], node)
-    assert await leader.heartbeats(2) is ErrorCode.none
-    await trio.sleep(1)
-    assert await leader.heartbeat() is ErrorCode.rebalance_in_progress
-
-
-async def test_members_that_return_in_turn_keep_their_jobs_while_the_group_rebalances(node):
-    first, second = await stable_pair(node)
-    third = await Member.connect(node)
-    for member in (third, first, second):
-        await member.start_join()
-    for member in (third, first, second):
-        await member.joined()
-    await first.sync(first, second, third)
-    await node.restart()
-    await reconnect([first, second, third], node)
-    assert await first.heartbeats(2) is ErrorCode.none
-    assert await second.heartbeat() is ErrorCode.none
-    await trio.sleep(1)
-    assert await first.heartbeat() is ErrorCode.rebalance_in_progress
-    await trio.sleep(1)
-    assert await third.commit(1) is ErrorCode.none
-
-
-async def test_a_new_member_does_not_wait_for_those_that_died_during_a_restart(node):
+async def test_a_new_member_waits_for_the_sessions_of_the_missing_ones(node):
     await stable_pair(node)
     await node.restart()
-    newcomer = await Member.connect(node)
-    with trio.fail_after(0.1):
-        assert len((await newcomer.join()).members) == 1
+    began_s = trio.current_time()
+    joined = await (await Member.connect(node)).join()
+    assert len(joined.members) == 1
+    assert trio.current_time() - began_s == pytest.approx(SESSION_S, abs=0.6)
 
 
-@pytest.mark.parametrize(
-    ("settings", "late_s"), [({}, 2), ({"kafka_rejoin_grace_ms": 8000}, 7)], ids=str
-)
-async def test_a_living_member_has_time_to_return(clock, settings, late_s):
-    async with kafka_broker(clock, **settings) as (node, _, _):
-        leader, late = await stable_pair(node)
-        await node.restart()
-        await reconnect([leader], node)
-        assert await leader.heartbeats(late_s) is ErrorCode.none
-        await reconnect([late], node)
-        assert await late.commit(1) is ErrorCode.none
-
-
-async def test_a_new_member_waits_for_the_rejoin_grace(clock):
-    async with kafka_broker(clock, kafka_rejoin_grace_ms=6000) as (node, _, _):
-        await stable_pair(node)
-        await node.restart()
-        began_s = trio.current_time()
-        await (await Member.connect(node)).join()
-        assert trio.current_time() - began_s == pytest.approx(6, abs=0.6)
-
-
-async def test_members_keep_their_sessions_while_no_other_could_take_over(node):
+async def test_sessions_stand_still_while_their_coordinator_cannot_serve(node, monkeypatch):
     members = await stable_pair(node)
-    await node.restart()
-    await trio.sleep(SESSION_S - 2)
-    await reconnect(members, node)
+    with monkeypatch.context() as patch:
+        patch.setattr(node.node.service._backend.coordinator, "_has_lease", lambda: False)
+        await trio.sleep(2 * SESSION_S)
     assert await members[0].commit(1) is ErrorCode.none
 
 
@@ -281,10 +205,11 @@ async def test_members_wait_for_a_group_that_returns_slowly(autojump_clock, monk
         await home.start()
         await trio.sleep(0.3)
         await reconnect(members, home)
-        with trio.fail_after(3):
-            while (answer := await members[0].commit(1)) is ErrorCode.not_coordinator:
-                await trio.sleep(0.1)
-        assert answer is ErrorCode.none
+        assert await members[0].commit(1) is ErrorCode.not_coordinator
+        await trio.sleep(1.2)
+        assert await members[0].commit(1) is ErrorCode.not_coordinator
+        await trio.sleep(1)
+        assert await members[0].commit(1) is ErrorCode.none
 
 
 async def test_a_returned_group_outlasts_its_offer(nodes, monkeypatch):

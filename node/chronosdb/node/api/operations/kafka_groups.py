@@ -33,9 +33,6 @@ def _in_each(action: Action, topics: Iterable[str], group: str) -> Needs:
 class KafkaGroupOperations(BaseSession):
     """The `Session` methods for Kafka consumer groups."""
 
-    #: Whether the client, and not the node, has closed its Kafka connection.
-    has_hung_up = False
-
     def _member_topics(self, group: str) -> set[str]:
         """Return the topics that guard a group: all, if its members subscribe to none."""
         coordinator = self._backend.coordinator
@@ -66,12 +63,12 @@ class KafkaGroupOperations(BaseSession):
         self, group: str, caller: Caller, assignments: dict[str, Assignment]
     ) -> Assignment:
         """Wait for the caller's assignment. The group's leader passes those of all members."""
-        return await self._backend.coordinator.sync(group, caller, assignments, self)
+        return await self._backend.coordinator.sync(group, caller, assignments)
 
     @operation(Action.CONSUME, on_session, GroupArguments, _as_member)
     async def heartbeat_kafka_group(self, group: str, caller: Caller) -> None:
         """Extend a member's session. Raises GroupError if it has to join again."""
-        self._backend.coordinator.heartbeat(group, caller, self)
+        self._backend.coordinator.heartbeat(group, caller)
 
     @operation(Action.CONSUME, on_session, GroupArguments, _as_member)
     async def leave_kafka_group(self, group: str, caller: Caller) -> None:

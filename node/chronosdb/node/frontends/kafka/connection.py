@@ -110,7 +110,6 @@ class Connection:
         except* (trio.BrokenResourceError, trio.ClosedResourceError) as broken:
             drop_frames(broken)
             logger.debug("a Kafka connection broke")
-            self._note_hang_up()
         except* ChronosError as group:
             self.abort(group.exceptions[0])
             drop_frames(group)
@@ -167,12 +166,7 @@ class Connection:
                 await self._handled.wait()
             if not self._may_read():
                 await self._intake.reserve(self._frame_size())
-        self._note_hang_up()
         self._end_input()
-
-    def _note_hang_up(self) -> None:
-        if self._login.session is not None and not self._is_finishing:
-            self._login.session.has_hung_up = True
 
     def _end_input(self) -> None:
         self._has_input_ended = True

@@ -21,7 +21,6 @@ from chronosdb.node.groups.kafka.values import (
     MODE,
     Assignment,
     Caller,
-    Client,
     Description,
     GroupError,
     Join,
@@ -55,15 +54,12 @@ class Coordinator:
         consumers: Consumers,
         has_lease: Callable[[], bool],
         random: RandomSource,
-        *,
-        rejoin_grace_ms: int,
     ) -> None:
         self._metadata = metadata
         self._fanout = fanout
         self._consumers = consumers
         self._has_lease = has_lease
         self._random = random
-        self._rejoin_grace_s = rejoin_grace_ms / 1000
         self._groups: dict[str, Membership] = {}
         self._created = Signal()
         #: An upper bound of the groups' memory, recounted when it reaches the limit.
@@ -89,7 +85,7 @@ class Coordinator:
                 is_serving = self._has_lease()
                 for name, group in list(self._groups.items()):
                     if not is_serving:
-                        group.reachable_s = now_s
+                        group.renew_sessions(now_s)
                     if group.is_unused:
                         self._groups.pop(name).close()
                     else:
@@ -118,11 +114,11 @@ class Coordinator:
         """Remove all groups, and return them for `restore`. The Kafka port must be closed."""
         return self._remove(list(self._groups))
 
-    def restore(self, groups: Mapping[str, bytes], age_s: float) -> None:
+    def restore(self, groups: Mapping[str, bytes]) -> None:
         """Continue the groups that this node had before a restart, unless they have moved."""
         for name, data in groups.items():
             if self.node_of(name) == self._fanout.me:
-                self._continue(name, data, age_s)
+                self._continue(name, data)
 
     async def hand_over(self) -> None:
         """Pass all groups to the nodes that will coordinate them once this one has left."""
@@ -141,18 +137,17 @@ class Coordinator:
 
     def _remove(self, names: Iterable[str]) -> dict[str, bytes]:
         """Discard groups, and return those that have members in encoded form."""
-        now_s = trio.current_time()
-        return {name: data for name in names if (data := self._groups.pop(name).hand_over(now_s))}
+        return {name: data for name in names if (data := self._groups.pop(name).hand_over())}
 
     def _take_offer(self, name: str) -> None:
         if self.node_of(name) != self._fanout.me:
             return  # The offer stays until its sender has left.
         if (offer := self._transfers.take(name)) is not None and name not in self._groups:
-            self._continue(name, *offer)
+            self._continue(name, offer)
 
-    def _continue(self, name: str, data: bytes, age_s: float) -> None:
+    def _continue(self, name: str, data: bytes) -> None:
         try:
-            group = Membership.decode(data, age_s, trio.current_time(), self._rejoin_grace_s)
+            group = Membership.decode(data, trio.current_time())
             self._reserve(group.nbytes)
         except (msgspec.DecodeError, Overloaded) as error:
             logger.warning("the members of Kafka group %r have to join again: %s", name, error)
@@ -176,19 +171,16 @@ class Coordinator:
         return await _response(group, partial(group.join, request, new_id))
 
     async def sync(
-        self, name: str, caller: Caller, assignments: Mapping[str, Assignment], client: Client
+        self, name: str, caller: Caller, assignments: Mapping[str, Assignment]
     ) -> Assignment:
         """Wait for the caller's assignment. Only the leader's `assignments` are used."""
         group = self._group(name, caller)
-        group.attach(caller, client)
         self._reserve(sum(len(assignment.data) for assignment in assignments.values()))
         return await _response(group, partial(group.sync, caller, assignments))
 
-    def heartbeat(self, name: str, caller: Caller, client: Client) -> None:
+    def heartbeat(self, name: str, caller: Caller) -> None:
         """Extend a member's session."""
-        group = self._group(name, caller)
-        group.attach(caller, client)
-        group.heartbeat(caller, trio.current_time())
+        self._group(name, caller).heartbeat(caller, trio.current_time())
 
     def leave(self, name: str, caller: Caller) -> None:
         """Remove a member from a group."""

@@ -11,7 +11,6 @@ Callers pass a monotonic time as `now_s`.
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from math import inf
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -20,7 +19,6 @@ from msgspec.structs import replace
 from chronosdb.node.groups.kafka.values import (
     Assignment,
     Caller,
-    Client,
     GroupError,
     Join,
     Joined,
@@ -32,7 +30,7 @@ from chronosdb.node.groups.kafka.values import (
 MEMBERS_MAX: Final = 4096
 SESSION_TIMEOUT_MIN_S: Final = 1.0
 SESSION_TIMEOUT_MAX_S: Final = 1800.0
-#: The time that a previous coordinator's members get to arrive: Kafka's heartbeat interval.
+#: The time that a crashed coordinator's members get to arrive: Kafka's heartbeat interval.
 TAKEOVER_S: Final = 3.0
 
 OnJoined: TypeAlias = Callable[[Joined | GroupError], None]
@@ -50,18 +48,13 @@ class _Member:
     #: The requests that await a response. The session does not expire while there is one.
     joining: OnJoined | None = None
     syncing: OnAssigned | None = None
-    client: Client | None = None
 
     @property
     def instance_id(self) -> str | None:
         return self.request.caller.instance_id
 
-    @property
-    def has_hung_up(self) -> bool:
-        return self.client is not None and self.client.has_hung_up
-
-    def save(self, now_s: float) -> _SavedMember:
-        return _SavedMember(self.id, self.request, self.assignment, now_s - self.heard_s)
+    def save(self) -> _SavedMember:
+        return _SavedMember(self.id, self.request, self.assignment)
 
     def is_expired(self, now_s: float) -> bool:
         is_silent = now_s - self.heard_s >= self.request.session_timeout_s
@@ -78,11 +71,11 @@ class _SavedMember(msgspec.Struct, frozen=True, array_like=True):
     id: str
     request: Join
     assignment: Assignment
-    silent_s: float
+    #: Only 0.12.0 reads it, in a rolling upgrade.
+    silent_s: float = 0.0
 
-    def restore(self, age_s: float, now_s: float) -> _Member:
-        silent_s = min(self.silent_s + age_s, self.request.session_timeout_s - TAKEOVER_S)
-        return _Member(self.id, self.request, now_s - silent_s, self.assignment, is_new=False)
+    def restore(self, now_s: float) -> _Member:
+        return _Member(self.id, self.request, now_s, self.assignment, is_new=False)
 
 
 class _Saved(msgspec.Struct, frozen=True, array_like=True):
@@ -115,24 +108,14 @@ class Membership:
         self._issued: dict[str, float] = {}
         #: The end of the current round of a rebalance.
         self._deadline_s = 0.0
-        #: The members that are inherited from another coordinator, and have not reached this one.
-        self._missing: dict[_Member, None] = {}
-        #: Since when they have been able to.
-        self.reachable_s = 0.0
-        #: The time that they get from then at least.
-        self._grace_s = 0.0
-        #: When the first and the latest of the inherited members have returned.
-        self._first_return_s = self._last_return_s = -inf
 
-    def hand_over(self, now_s: float) -> bytes | None:
+    def hand_over(self) -> bytes | None:
         """Close the group, and return what another coordinator needs to go on, if anything.
 
-        Members repeat their open requests. Those that have hung up are left out.
+        Members repeat their open requests.
         """
         self.close()
-        if gone := [one for one in self._members.values() if one.has_hung_up]:
-            self._remove(gone, now_s)
-        members = [one.save(now_s) for one in self._members.values() if not one.is_new]
+        members = [one.save() for one in self._members.values() if not one.is_new]
         if not members:
             return None
         saved = _Saved(
@@ -141,26 +124,22 @@ class Membership:
         return msgspec.msgpack.encode(saved, order="deterministic")
 
     @classmethod
-    def decode(cls, data: bytes, age_s: float, now_s: float, grace_s: float) -> Membership:
-        """Continue a group that was handed over `age_s` ago. Raises msgspec.DecodeError.
+    def decode(cls, data: bytes, now_s: float) -> Membership:
+        """Continue a group that was handed over. Raises msgspec.DecodeError.
 
-        Its sessions have gone on meanwhile, but none ends within `TAKEOVER_S`. For `grace_s`, no
-        member is removed merely because it is missing.
+        A slow member cannot be told from a dead one, so each gets a whole session, as in Kafka.
         """
         saved = _DECODER.decode(data)
         group = cls()
         for one in saved.members:
-            member = one.restore(age_s, now_s)
+            member = one.restore(now_s)
             group._members[member.id] = member
-            group._missing[member] = None
             if member.instance_id:
                 group._static[member.instance_id] = member
             group.topics += Counter(one.request.topics)
         group.generation = saved.generation
         group.protocol_type = saved.protocol_type
         group.protocol = saved.protocol
-        group.reachable_s = now_s
-        group._grace_s = grace_s
         group._leader = saved.leader
         group._begin_round(saved.state, now_s)
         return group
@@ -214,14 +193,13 @@ class Membership:
         self.topics += Counter(request.topics)
         self.topics -= Counter(member.request.topics)
         member.request = request
-        self._hear(member, now_s)
+        member.heard_s = now_s
         if current is not None:
             respond(current)
             return
         member.refuse_waiting(Reason.REBALANCE_IN_PROGRESS)
         member.joining = respond
         self._rebalance(now_s)
-        self._remove_missing(now_s)
 
     def sync(
         self,
@@ -250,12 +228,7 @@ class Membership:
     def heartbeat(self, caller: Caller, now_s: float) -> None:
         """Extend a member's session. Raises GroupError if the member has to join again."""
         self._renew(caller, now_s)
-        self._remove_missing(now_s)  # After this response, it would learn that an interval later.
         self._check_not_preparing()
-
-    def attach(self, caller: Caller, client: Client) -> None:
-        """Note which connection a member uses."""
-        self._find(caller).client = client
 
     def check_commit(self, caller: Caller, now_s: float, *, transactional: bool = False) -> None:
         """Raise GroupError unless the caller may commit offsets.
@@ -290,7 +263,7 @@ class Membership:
                 return
 
     def expire(self, now_s: float) -> None:
-        """Remove members whose session has expired, that delay a rebalance, or that stay away."""
+        """Remove members whose session has expired, or that delay a rebalance."""
         self._issued = {id_: until_s for id_, until_s in self._issued.items() if until_s > now_s}
         is_overdue = self.state is not State.STABLE and now_s >= self._deadline_s
         gone = [
@@ -302,7 +275,11 @@ class Membership:
             self._remove(gone, now_s)
         elif self.state is State.PREPARING:
             self._start_generation_if_ready(now_s)
-        self._remove_missing(now_s)
+
+    def renew_sessions(self, now_s: float) -> None:
+        """Count no member as silent up to now, because none could reach the coordinator."""
+        for member in self._members.values():
+            member.heard_s = now_s
 
     def close(self) -> None:
         """Refuse all waiting requests, before the group is discarded."""
@@ -320,31 +297,6 @@ class Membership:
             raise GroupError(Reason.FENCED_INSTANCE_ID)
         return member
 
-    def _remove_missing(self, now_s: float) -> None:
-        """Remove the inherited members that are overdue, if another can take their partitions.
-
-        Without a grace, the group waits no longer than one that forms again after a crash. For that,
-        its rebalance begins earlier, since members learn of one only by their next heartbeat.
-        """
-        if (
-            0 < len(self._missing) < len(self._members)
-            and now_s >= self.reachable_s + self._grace_s
-        ):
-            if now_s >= self._last_return_s + TAKEOVER_S:
-                self._remove(list(self._missing), now_s)
-            elif now_s >= self._first_return_s + TAKEOVER_S:
-                self._rebalance(now_s)
-
-    def _hear(self, member: _Member, now_s: float) -> None:
-        member.heard_s = now_s
-        if member in self._missing:
-            del self._missing[member]
-            if self._first_return_s == -inf:
-                self._first_return_s = now_s
-            self._last_return_s = now_s
-        if member.has_hung_up:
-            member.client = None  # It has another connection.
-
     def _check_not_preparing(self) -> None:
         if self.state is State.PREPARING:
             raise GroupError(Reason.REBALANCE_IN_PROGRESS)
@@ -353,7 +305,7 @@ class Membership:
         member = self._find(caller)
         if caller.generation != self.generation:
             raise GroupError(Reason.ILLEGAL_GENERATION)
-        self._hear(member, now_s)
+        member.heard_s = now_s
         return member
 
     def _check_protocols(self, request: Join, member: _Member | None) -> None:
@@ -414,7 +366,6 @@ class Membership:
         for member in members:
             member.refuse_waiting(Reason.UNKNOWN_MEMBER_ID)
             del self._members[member.id]
-            self._missing.pop(member, None)
             self._static.pop(member.instance_id or "", None)
             self.topics -= Counter(member.request.topics)
         if self._members:

@@ -65,8 +65,8 @@ class Transfers:
         self._forget_old()
         return list(self._offers)
 
-    def take(self, name: str) -> tuple[bytes, float] | None:
-        """Remove a group's offer, and return it with its age in seconds."""
+    def take(self, name: str) -> bytes | None:
+        """Remove a group's offer, and return it."""
         self._forget_old()
         return self._remove(name) if name in self._offers else None
 
@@ -79,10 +79,10 @@ class Transfers:
         await trio.lowlevel.checkpoint()
         return m.Done(NO_REQUEST)
 
-    def _remove(self, name: str) -> tuple[bytes, float]:
-        membership, arrived_s = self._offers.pop(name)
+    def _remove(self, name: str) -> bytes:
+        membership, _ = self._offers.pop(name)
         self._nbytes -= len(membership)
-        return membership, trio.current_time() - arrived_s
+        return membership
 
     def _forget_old(self) -> None:
         while self._offers:

@@ -1,7 +1,7 @@
 """The arguments, results and errors of operations on Kafka consumer groups."""
 
 from enum import StrEnum, auto
-from typing import Annotated, Final, Protocol, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct
 
@@ -49,14 +49,6 @@ class GroupError(ChronosError):
         super().__init__(f"the group coordinator refused the request: {reason}")
         self.reason = reason
         self.member_id = member_id
-
-
-class Client(Protocol):
-    """The connection on which a member's request has arrived."""
-
-    @property
-    def has_hung_up(self) -> bool:
-        """Whether the client, and not the node, has closed it."""
 
 
 class Caller(Struct, frozen=True):
