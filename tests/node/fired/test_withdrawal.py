@@ -142,6 +142,25 @@ async def test_a_consumer_drops_what_a_former_leader_had_sent():
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_consumer_drops_it_also_if_it_cannot_reach_the_new_leader():
+    async with unstarted_cluster(relay_clients=False) as nodes:
+        await nodes.start()
+        info = await nodes.topic(partitions=6, ack_timeout_ms=60_000)
+        async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:
+            sent = await db.publish("t", b"", message_id="e", key="k")
+            await trio.sleep(1)
+            other = next(name for name in nodes.nodes if name != info.leaders[sent.partition])
+            nodes.hosts.isolate(other, ["library"])
+            async with nodes.library("second") as second:
+                await second.cluster.transfer(other, topic="t", partition=sent.partition)
+                await trio.sleep(15)
+                assert await drained(second) == "e"
+            assert await drain(events) == ""
+            nodes.hosts.heal()
+
+
+@pytest.mark.long
 @anywhere
 async def test_one_keys_flood_is_cleared(autojump_clock, start):
     async with start(autojump_clock) as db, consume(db, credits=30) as events:
