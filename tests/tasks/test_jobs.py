@@ -224,6 +224,31 @@ async def test_every_ending_ends_the_wait(jobs, db, double, ending, state):
     assert failure.value.state == state
 
 
+async def test_a_timeout_of_zero_asks_once(jobs, db, double):
+    async with jobs.running(db):
+        job = await double.using(after=10).send(1)
+        with pytest.raises(JobTimeout):
+            await job.result(timeout=0)
+        await job.result()
+        assert await double.job(job.id).result(timeout=0) == 2
+
+
+async def test_a_timeout_of_zero_shows_another_ending(jobs, db, double):
+    async with jobs.running(db):
+        job = await double.using(after=10).send(1)
+        await job.cancel()
+        with pytest.raises(JobFailed, match="cancelled"):
+            await job.result(timeout=0)
+        with pytest.raises(NotFound, match="never published"):
+            await db.wait(job.topic, "other", timeout=0)
+
+
+@pytest.mark.parametrize("place", [(0,), (0, 0, 0), 0, "00"])
+async def test_a_place_must_be_a_pair(db, place):
+    with pytest.raises(InvalidArgument, match="pair"):
+        await db.wait("t", "a", place=place)
+
+
 async def test_a_wait_can_time_out_and_begin_again(jobs, db, double):
     async with jobs.running(db):
         job = await double.using(after=10).send(1)

@@ -73,7 +73,7 @@ from chronosdb.client.runtime.log import log
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
-from chronosdb.client.waiting import Wait
+from chronosdb.client.waiting import Wait, is_final
 from chronosdb.common import bulk
 from chronosdb.common.arguments import (
     BUFFER_BYTES,
@@ -680,7 +680,7 @@ class Client:
 
         Raises:
             NotFound: the topic, the group or the event does not exist, or is deleted meanwhile.
-            Timeout: the job has not ended within `timeout`. It is not affected.
+            Timeout: the job has not ended within `timeout`, and is not affected. 0 asks once.
         """
         wait_s = check_wait(timeout)
         wait = Wait(
@@ -691,6 +691,12 @@ class Client:
             key=None if key is None else check_key(key),
             group=None if group is None else check_name("group", group),
         )
+        if not wait_s:
+            story = await self.story(topic, message_id, key=key, place=place, group=group)
+            if story is None:
+                raise wait.missing()
+            if is_final(story):
+                return story
         with anyio.move_on_after(wait_s):
             return await wait.run(_check_place(place))
         why = "" if wait.problem is None else f"; the last error was: {wait.problem.message}"
@@ -1440,5 +1446,7 @@ class Client:
 def _check_place(place: tuple[int, int] | None) -> tuple[int, int] | None:
     if place is None:
         return None
+    if not isinstance(place, tuple | list) or len(place) != 2:
+        raise InvalidArgument("place must be a pair of a partition and an offset")
     partition = check_count("the partition", place[0], 0, MAX_PARTITIONS_PER_TOPIC - 1)
     return partition, check_count("the offset", place[1], 0, 2**63 - 1)

@@ -7,7 +7,15 @@ from chronosdb.client.topics import Topics
 from chronosdb.common.id_walk import IdWalk
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.statuses import has_ended
 from chronosdb.wire.text import quoted, text_id
+
+
+def is_final(story: Story) -> bool:
+    """Tell whether a job has ended in all groups of its story."""
+    if story.withdrawn or not story.groups:
+        return has_ended(story.status)
+    return all(has_ended(outcome.status) for outcome in story.groups)
 
 
 class Wait:
@@ -47,7 +55,11 @@ class Wait:
             if story is None:  # A split moves an event to another partition, but keeps its offset.
                 newest = (newest[0], place[1]) if newest and newest[0] != place[0] else None
             place = newest
-        raise NotFound(
+        raise self.missing()
+
+    def missing(self) -> NotFound:
+        """Return the error for an event that does not exist."""
+        return NotFound(
             f"topic {self._topic!r} has no event {quoted(text_id(self._message_id))}: it was never"
             " published, or has been erased or deleted"
         )
