@@ -38,6 +38,8 @@ from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import ChronosError, Conflict
 from chronosdb.wire.letters import SUFFIX, FailureInfo, with_failure_info
+from chronosdb.wire.messages import ErrorTrace
+from chronosdb.wire.text import printable
 
 logger = logging.getLogger(__name__)
 
@@ -214,16 +216,19 @@ class DeadLetterPublisher:
 
 
 def _log(source: Partition, letter: DeadLetter, name: str) -> None:
+    """Log a letter without its reason, which may quote the job's data. Logs need no grant to read."""
+    error = letter.error or ErrorTrace()
+    cause = " at ".join(filter(None, (error.error_type, error.error_place)))
     logger.info(
         "partition %s/%d: moved the event at position %d of group %s to dead-letter topic %s"
-        " after %d delivery attempts: %s",
+        " after %d delivery attempts%s",
         source.id.topic,
         source.id.partition,
         letter.position,
         letter.group,
         name,
         letter.attempts,
-        letter.reason or "it failed under a former leader",
+        cause and f": {printable(cause)}",
     )
 
 
