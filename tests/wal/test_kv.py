@@ -152,6 +152,16 @@ def test_a_level_view_survives_a_restart(tmp_path):
     again.close()
 
 
+@pytest.mark.parametrize("existed", [False, True])
+def test_only_its_owner_can_enter_a_level_view(tmp_path, existed):
+    path = tmp_path / "views"
+    if existed:
+        LevelKV.open_or_rebuild(str(path)).close()
+        path.chmod(0o755)
+    LevelKV.open_or_rebuild(str(path)).close()
+    assert path.stat().st_mode & 0o777 == 0o700
+
+
 def filled(path: Path) -> None:
     kv = LevelKV.open_or_rebuild(str(path), write_buffer_bytes=64 * 1024)
     for first in range(0, 20_000, 1000):

@@ -64,9 +64,11 @@ class LevelKV:
         """
         try:
             had_files = any(Path(path).glob("*"))
+            _make_private(path)
             if (db := _open_if_intact(path, write_buffer_bytes)) is not None:
                 return cls(db, owner=True, rebuilt=False)
             plyvel.destroy_db(path)
+            _make_private(path)
             return cls(_open(path, write_buffer_bytes, create=True), owner=True, rebuilt=had_files)
         except (plyvel.Error, OSError) as error:
             raise ViewsUnavailable(
@@ -207,6 +209,13 @@ class LevelKV:
             for listener in self._corruption_listeners:
                 listener(translated)
         return translated
+
+
+def _make_private(path: str) -> None:
+    """Let only its owner into the folder. LevelDB's own modes let everybody read."""
+    Path(path).mkdir(mode=0o700, exist_ok=True)
+    with suppress(PermissionError):  # Another user owns it, and has chosen to share it.
+        Path(path).chmod(0o700)
 
 
 def _open_if_intact(path: str, write_buffer_bytes: int) -> Any | None:
