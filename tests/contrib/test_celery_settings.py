@@ -23,6 +23,10 @@ def settings(url: str, **options):
     return Connection(url, **options).transport._settings
 
 
+def test_a_url_can_say_that_a_mesh_encrypts():
+    assert settings("chronos://:t@n1:9000?tls=external").tls_context() == "external"
+
+
 def test_a_url_has_nodes_a_token_a_prefix_and_tls():
     found = settings("chronos://:s%3Bc/r@t@n1:9000,n2:9001/shop?tls=1&timeout=3s")
     assert found.addresses == "n1:9000,n2:9001"
@@ -83,6 +87,7 @@ def test_the_token_is_only_where_celery_hides_it():
         ("chronos://:secret@n?ssl=1", "no option 'ssl'"),
         ("chronos://n?tls=ca.pem", "tls must be"),
         ("chronos://n?tls=0&tls_ca=ca.pem", "tls must be"),
+        ("chronos://n?tls=external&tls_ca=ca.pem", "tls must be"),
         ("chronos://n?tls_client_cert=missing.pem", "cannot load"),
     ],
 )

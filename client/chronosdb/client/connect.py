@@ -56,6 +56,8 @@ async def connect(
         token: The credential, if the node requires one.
         tls: True to use TLS with the system's CAs, the path of a CA file to trust instead, or an
             `ssl.SSLContext`, which may hold a client certificate. Host names are verified.
+            Without TLS, a token is sent only to loopback addresses; "external" lifts that, for a
+            mesh or a VPN that encrypts the connection.
         timeout: The deadline of each request in seconds, including retries.
         client_name: A name that identifies this client in the node's log.
         own_clock: Count relative times such as `after` from this machine's clock, even if it is far
@@ -66,7 +68,7 @@ async def connect(
     Raises:
         InvalidArgument: an argument is invalid.
         ConnectionLost: no node could be reached.
-        TlsError: a certificate was rejected, or only one side uses TLS.
+        TlsError: a certificate was rejected, only one side uses TLS, or a token lacks it.
         AuthError: the node rejected the token.
         ProtocolError: the server is not a compatible ChronosDB node.
         Timeout: no connection was established within `timeout`.
@@ -96,6 +98,7 @@ async def connect(
         check_tls(tls),
         clock,
         times=shared_times(known.given) if stream_factory is open_tcp else ResponseTimes(),
+        is_local_only=bool(token) and not tls and stream_factory is open_tcp,
     )
     connection = await _first_connection(dialer, retry)
     async with background_tasks() as tasks:

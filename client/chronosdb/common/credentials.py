@@ -5,10 +5,12 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
-from chronosdb.common.tls import client_context
+from chronosdb.common.tls import EXTERNAL, client_context
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.text import decode_text
 
-_FILE_CHARS_MAX: Final = 65_536
+_FILE_BYTES_MAX: Final = 131_072
+_OFF: Final = {"", "0", "false", "f", "no", "n", "off"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +22,7 @@ class Credentials:
 
     token_file: str = ""
     tls: bool = False
+    tls_external: bool = False
     tls_ca: str = ""
     tls_client_cert: str = ""
     tls_client_key: str = ""
@@ -30,8 +33,8 @@ class Credentials:
         values: dict[str, Any] = {
             one.name: os.environ.get(f"CHRONOS_{one.name.upper()}", "") for one in fields(cls)
         }
-        is_off = values["tls"].strip().lower() in {"", "0", "false", "f", "no", "n", "off"}
-        values["tls"] = not is_off
+        for flag in ("tls", "tls_external"):
+            values[flag] = values[flag].strip().lower() not in _OFF
         return cls(**values)
 
     @property
@@ -54,17 +57,28 @@ class Credentials:
             arguments["tls"] = client_context(
                 self.tls_ca, self.tls_client_cert, self.tls_client_key
             )
+        elif self.tls_external:
+            arguments["tls"] = EXTERNAL
         return arguments
 
     def _token(self) -> str:
         if not self.token_file:
             return os.environ.get("CHRONOS_TOKEN", "").strip()
-        # Errors omit the path, which may be a token that was passed by mistake.
-        try:
-            with Path(self.token_file).open(encoding="utf-8-sig", errors="replace") as file:
-                token = file.read(_FILE_CHARS_MAX).strip()
-        except OSError as error:
-            raise InvalidArgument(f"cannot read the --token-file: {error.strerror}") from None
-        if not token:
-            raise InvalidArgument("the --token-file is empty")
-        return token
+        return read_secret_file(self.token_file, "the --token-file")
+
+
+def read_secret_file(path: str, name: str) -> str:
+    """Return a file's text without the white space around it, or raise InvalidArgument.
+
+    Errors say `name` in place of the path, which may be a secret that was passed by mistake.
+    """
+    try:
+        with Path(path).open("rb") as file:
+            text = decode_text(file.read(_FILE_BYTES_MAX)).strip()
+    except OSError as error:
+        raise InvalidArgument(f"cannot read {name}: {error.strerror}") from None
+    except InvalidArgument as error:
+        raise InvalidArgument(f"cannot read {name}: {error.message}") from None
+    if not text:
+        raise InvalidArgument(f"{name} is empty")
+    return text

@@ -11,6 +11,9 @@ from typing import Any, Final, NoReturn
 
 from chronosdb.wire.errors import InvalidArgument, TlsError
 
+#: The `tls` argument for a connection that a mesh or a VPN encrypts.
+EXTERNAL: Final = "external"
+
 _RECORD_BYTES: Final = 16 * 1024
 #: Encrypt this much at a time, because OpenSSL's buffers never shrink.
 _WRITE_BYTES: Final = 256 * 1024

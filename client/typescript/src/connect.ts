@@ -10,8 +10,11 @@ const OLDEST_LEVEL = 9;
 
 export interface ConnectOptions {
   token?: string;
-  /** For https:// URLs. Without `ca`, the authorities that Node trusts apply. */
-  tls?: TlsOptions;
+  /**
+   * For https:// URLs. Without `ca`, the authorities that Node trusts apply.
+   * An http:// URL gets a token only on loopback, unless "external" says that a mesh or a VPN encrypts it.
+   */
+  tls?: TlsOptions | "external";
   /** How long a request is retried. The default is "30s". */
   timeout?: Duration;
 }
@@ -26,7 +29,9 @@ export async function connect(
 ): Promise<Client> {
   checkFields("the options", options, ["token", "tls", "timeout"]);
   const { tls, timeout = "30s" } = options;
-  if (tls !== undefined) checkFields("tls", tls, ["ca", "cert", "key", "passphrase", "pfx"]);
+  if (tls !== undefined && tls !== "external") {
+    checkFields("tls", tls, ["ca", "cert", "key", "passphrase", "pfx"]);
+  }
   const token = checkToken(options.token);
   const addresses = [urls].flat().flatMap((some) => text("a node's URL", some).split(","));
   if (addresses.length === 0) throw invalid("give the URL of a node, such as http://n1:8080");

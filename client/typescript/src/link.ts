@@ -42,6 +42,8 @@ const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 const TLS_FAILURE = /CERT|^EPROTO$|^ERR_(TLS|SSL)_|^UNABLE_TO_/;
 /** A node's `Server` header contains this, if it sends one. Any other value reveals a proxy. */
 const NODE_SERVER = "hypercorn";
+/** A URL's host name has these in their shortest forms. */
+const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|0\.0\.0\.0|\[::1?\])$/;
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
 
 export class Link {
@@ -54,7 +56,8 @@ export class Link {
   /** On the wall clock, which also counts a suspend. */
   #usedAt = Date.now();
 
-  constructor(address: string, token: string | undefined, tls: TlsOptions | undefined) {
+  constructor(address: string, token: string | undefined, given?: TlsOptions | "external") {
+    const tls = given === "external" ? undefined : given;
     this.#url = parseUrl(address);
     const { hostname, port } = urlToHttpOptions(this.#url);
     this.#address = { hostname, port, lookup: patientLookup(this.#url.protocol === "https:") };
@@ -64,6 +67,10 @@ export class Link {
     this.#protocol = this.#url.protocol === "https:" ? https : http;
     if (tls && this.#protocol === http) {
       throw invalid(`tls is given, but ${this.name} is not encrypted; write https://`);
+    }
+    if (token && !given && this.#protocol === http && !LOOPBACK.test(this.#url.hostname)) {
+      const remedy = 'write https://, or tls: "external" if a mesh or a VPN encrypts it';
+      throw invalid(`anyone on the network could read a token for ${this.name}; ${remedy}`);
     }
     const options = { timeout: IDLE_MS, secureContext: tls && tlsContext(tls) };
     const pool = (keepAlive = true) =>

@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 import { connect } from "../src/index.js";
+import { Link } from "../src/link.js";
 import { Cable, client, fails, given, intercept, outcome } from "./support.js";
 
 const secure = given("SECURE_URL");
@@ -24,6 +25,19 @@ describe("connect", { concurrency: true }, () => {
     const error = await fails(db.createTopic("other"), "auth");
     assert.equal(error.status, 403);
     assert("needs" in error.details);
+  });
+
+  it("sends no token beyond loopback without TLS", () => {
+    for (const host of ["n1", "192.0.2.1", "127.0.0.1.example", "[2001:db8::1]"]) {
+      assert.throws(() => new Link(`http://${host}:8080`, token), /could read a token/);
+    }
+  });
+
+  it("sends a token without TLS on loopback, or through a mesh", () => {
+    for (const host of ["localhost", "127.1", "[0:0::1]"]) {
+      assert.doesNotThrow(() => new Link(`http://${host}:8080`, token));
+    }
+    assert.doesNotThrow(() => new Link("http://n1:8080", token, "external"));
   });
 
   it("refuses a missing token", async () => {

@@ -123,6 +123,12 @@ def _credential_options(*, root: bool) -> list[click.Option]:
     return [
         file(["--token-file"], help="Read the token from this file instead of CHRONOS_TOKEN."),
         option(["--tls"], is_flag=True, default=None, help="Use TLS, trusting the system's CAs."),
+        option(
+            ["--tls-external"],
+            is_flag=True,
+            default=None,
+            help="Send the token without TLS, because a mesh or a VPN encrypts the connection.",
+        ),
         file(["--tls-ca"], help="Use TLS, trusting the CAs in this file."),
         file(["--tls-client-cert"], help="Use TLS, and authenticate with this certificate."),
         file(["--tls-client-key"], help="The private key of --tls-client-cert."),

@@ -1,12 +1,11 @@
 """The values of --header and --secret-file. No error quotes them, because they are secret."""
 
 from collections.abc import Sequence
-from pathlib import Path
-from typing import Final
 
 import click
 
-_FILE_CHARS_MAX: Final = 65_536
+from chronosdb.common.credentials import read_secret_file
+from chronosdb.wire.errors import InvalidArgument
 
 
 def read_headers(given: Sequence[str]) -> dict[str, str] | None:
@@ -30,10 +29,6 @@ def read_secret(path: str | None) -> str | None:
 
 def _read(path: str) -> str:
     try:
-        with Path(path).open(encoding="utf-8-sig", errors="replace") as file:
-            text = file.read(_FILE_CHARS_MAX).strip()
-    except OSError as error:
-        raise click.BadParameter(f"cannot read the file: {error.strerror}") from None
-    if not text:
-        raise click.BadParameter("the file is empty")
-    return text
+        return read_secret_file(path, "the file")
+    except InvalidArgument as error:
+        raise click.BadParameter(error.message) from None

@@ -15,7 +15,7 @@ from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
 from chronosdb.client.network.connection import READ_BYTES, Connection
 from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.store import Store
-from chronosdb.client.network.tls import start_tls
+from chronosdb.client.network.tls import check_local, start_tls
 from chronosdb.client.runtime.errors import stream_errors, to_error
 from chronosdb.client.runtime.extra_tries import ExtraTries, ResponseTimes
 from chronosdb.client.runtime.names import DENIED_KEEP_S, Lookup, unresolved
@@ -60,6 +60,8 @@ class Dialer:
     store: Store = field(default_factory=Store)
     #: How long handshakes take.
     times: ResponseTimes = field(default_factory=ResponseTimes)
+    #: Whether there is a token that nothing encrypts.
+    is_local_only: bool = False
 
     def extra_tries(self) -> ExtraTries:
         """Return a full budget."""
@@ -159,6 +161,8 @@ class Dialer:
 
     async def _dial_host(self, address: Address, host: str, tries: ExtraTries | None) -> Connection:
         """Connect to one IP address. A refused port or a node's rejection ends the tries."""
+        if self.is_local_only:
+            check_local(host, address)
         race = new_race(_most_informative)
 
         async def attempt() -> Connection:

@@ -4,13 +4,14 @@ import os
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import Any, TypeAlias
 
 import anyio
 from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import Address
-from chronosdb.common.tls import TlsSession, client_context, is_tls
+from chronosdb.common.tls import EXTERNAL, TlsSession, client_context, is_tls
 from chronosdb.wire.errors import InvalidArgument, TlsError
 
 #: The `tls` argument of `connect`.
@@ -19,15 +20,28 @@ Tls: TypeAlias = bool | str | os.PathLike[str] | ssl.SSLContext | None
 
 def check_tls(tls: object) -> ssl.SSLContext | None:
     """Convert the `tls` argument of `connect` to a context, or to None for plaintext."""
-    if tls is None or isinstance(tls, bool):
-        return client_context() if tls else None
+    if tls is None or tls is False or tls == EXTERNAL:
+        return None
+    if tls is True:
+        return client_context()
     if isinstance(tls, str | os.PathLike) and tls:
         return client_context(os.fspath(tls))
     if isinstance(tls, ssl.SSLContext) and tls.protocol != ssl.PROTOCOL_TLS_SERVER:
         return tls
     raise InvalidArgument(
-        "tls must be True, False, the path of a CA file, or a client-side ssl.SSLContext"
+        'tls must be True, False, "external", the path of a CA file, or a client-side ssl.SSLContext'
     )
+
+
+def check_local(host: str, node: Address) -> None:
+    """Raise TlsError unless an IP address is this machine's own, so that nobody overhears a token."""
+    address = ip_address(host)
+    if not (address.is_loopback or address.is_unspecified):
+        raise TlsError(
+            f"the token was not sent to {node}, because anyone on the network could read it; turn on"
+            " TLS (tls=, --tls-ca or CHRONOS_TLS_CA), or say that a mesh or a VPN encrypts the"
+            ' connection (tls="external", --tls-external or CHRONOS_TLS_EXTERNAL=1)'
+        )
 
 
 class TlsStream(ByteStream):

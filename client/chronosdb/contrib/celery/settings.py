@@ -8,6 +8,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, unquote
 
 from chronosdb.client import InvalidArgument
+from chronosdb.common.tls import EXTERNAL
 from chronosdb.contrib.queue_layout import Layouts
 
 _EXAMPLE: Final = "chronos://:TOKEN@n1:9000,n2:9000/PREFIX?tls=1"
@@ -19,7 +20,13 @@ _URL: Final = re.compile(
 )
 _FILES: Final = {"tls_ca": "ca_certs", "tls_client_cert": "certfile", "tls_client_key": "keyfile"}
 _OPTIONS: Final = ("tls", *_FILES, "timeout", "nodes")
-_FLAGS: Final = {"1": True, "true": True, "0": False, "false": False}
+_FLAGS: Final[dict[str, bool | str]] = {
+    "1": True,
+    "true": True,
+    "0": False,
+    "false": False,
+    EXTERNAL: EXTERNAL,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +37,7 @@ class Settings:
     token: str | None
     prefix: str
     timeout: str
-    tls: bool
+    tls: bool | str
     tls_ca: str | None
     tls_client_cert: str | None
     tls_client_key: str | None
@@ -91,10 +98,10 @@ def read_settings(
     }
     implied = bool(use_ssl or any(files.values()) or query.keys() & _FILES)
     tls = _FLAGS.get(query.get("tls", str(implied)).lower())
-    if tls is None or (implied and not tls):
+    if tls is None or (implied and tls is not True):
         raise InvalidArgument(
-            "the broker URL's tls must be 1 or 0, and not 0 with TLS files or broker_use_ssl;"
-            " give a CA file as tls_ca"
+            "the broker URL's tls must be 1, 0 or external, and 1 with TLS files or"
+            " broker_use_ssl; give a CA file as tls_ca"
         )
     prefix = unquote(parts["prefix"] or "").strip("/")
     prefix = ".".join(filter(None, (prefix, key_prefix)))

@@ -15,6 +15,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from chronosdb.client import InvalidArgument
+from chronosdb.common.credentials import Credentials
+from chronosdb.common.tls import EXTERNAL
 from chronosdb.contrib.queue_layout import OPTIONS, Layouts
 
 #: The option that `recurring` reads. It is not a field of `Config`, which must be hashable.
@@ -67,11 +69,11 @@ class Config:
             raise ImproperlyConfigured(
                 f"{where} has the unknown option {unknown[0]!r}; use {', '.join(names)}"
             )
+        found = Credentials.from_environment()
         defaults = {
             "server": os.environ.get("CHRONOS_SERVER") or "127.0.0.1:9000",
             "token": os.environ.get("CHRONOS_TOKEN", "").strip() or None,
-            "tls": os.environ.get("CHRONOS_TLS_CA")
-            or os.environ.get("CHRONOS_TLS", "").lower() in {"1", "true", "t", "yes", "y", "on"},
+            "tls": found.tls_ca or found.tls or (found.tls_external and EXTERNAL),
             "timeout": 10.0,
             "prefix": "django" if alias == "default" else re.sub(r"(?a)\W", "-", f"django-{alias}"),
             "on_commit": False,
