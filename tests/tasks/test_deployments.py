@@ -110,6 +110,22 @@ async def test_a_schedule_sends_jobs_and_keeps_its_pause(db, chronos_broker):
     assert (await db.schedules.get("app.pay")).paused
 
 
+async def test_a_schedule_makes_up_for_its_latest_run_only(db):
+    await start(db, cron="@hourly")
+    assert (await db.schedules.get("app.pay")).catch_up == "latest"
+
+
+@pytest.mark.parametrize(("given", "stored"), [("all", "all"), (7200, 7200), ("2h", 7200)])
+async def test_a_stored_catch_up_changes_only_if_the_code_names_one(db, given, stored):
+    await start(db, cron="@hourly")
+    await start(db, cron="@hourly", catch_up=given)
+    first = await db.schedules.get("app.pay")
+    await start(db, cron="@hourly", catch_up=given)
+    await start(db, cron="@hourly")
+    assert first.catch_up == stored
+    assert (await db.schedules.get("app.pay")).generation == first.generation
+
+
 async def test_a_schedule_without_its_task_is_reported_and_kept(db, caplog):
     await start(db, cron="@daily")
     await start(db)

@@ -19,10 +19,11 @@ from chronosdb.client import (
     Schedule,
     TopicInfo,
 )
+from chronosdb.client.administration.schedules import catch_up_of
 from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.common.cron_spellings import standard_cron
-from chronosdb.tasks.options import Declaration
+from chronosdb.tasks.options import CATCH_UP, Declaration
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.tasks import JOB_GROUP
 from chronosdb.wire.zones import zone_name
@@ -117,12 +118,22 @@ async def _apply_schedule(db: Client, task: Declaration, cron: str) -> None:
     name = task.topic
     stored = await _schedule(db, name)
     zone = zone_name(task.options.get("tz", "UTC"))
-    if stored and stored.cron in {cron, standard_cron(cron)} and stored.tz == zone:
+    catch_up = task.options.get("catch_up", CATCH_UP)
+    policy = catch_up_of(catch_up)
+    if (
+        stored
+        and stored.cron in {cron, standard_cron(cron)}
+        and stored.tz == zone
+        and ("catch_up" not in task.options or catch_up_of(stored.catch_up) == policy)
+    ):
         return
     command = ["schedule", "put", name, name, "{}", "--cron", cron, "--tz", zone]
     command += ["--meta", f"task={task.meta['task']}"]
+    command += ["--catch-up", policy if isinstance(policy, str) else f"{policy}ms"]
     with _warning(), _needs_administer(f"read or change the schedule of {name}", command, {}):
-        await db.schedules.put(name, name, json={}, cron=cron, tz=zone, meta=task.meta)
+        await db.schedules.put(
+            name, name, json={}, cron=cron, tz=zone, catch_up=catch_up, meta=task.meta
+        )
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from chronosdb.common.controls import check_control
 from chronosdb.wire.choices import IfPending, Mode, Until
 from chronosdb.wire.event import Duration, Key, Meta, Time
 
+CATCH_UP: Final = "latest"
 _HOUR_MS: Final = 3_600_000
 _MAX_BACKOFF_MS: Final = 366 * 24 * _HOUR_MS
 
@@ -37,6 +38,8 @@ class TaskOptions(TypedDict, total=False):
     #: When to send a job without arguments, and the time zone of that.
     cron: str | None
     tz: str | dt.tzinfo
+    #: The runs to make up for after downtime: "latest" by default, "all", "none", or an age.
+    catch_up: Duration
 
 
 class SendOptions(TypedDict, total=False):
@@ -88,7 +91,8 @@ class Declaration:
         if options.get("rate") is not None:
             check_control("rate", options["rate"], "rate")
         if options.get("cron") is not None:
-            check_timing(cron=options["cron"], tz=options.get("tz", "UTC"))
-        elif "tz" in options and "cron" not in options:
-            raise InvalidArgument(f"tz of {name} has no effect without cron")
+            catch_up = options.get("catch_up", CATCH_UP)
+            check_timing(cron=options["cron"], tz=options.get("tz", "UTC"), catch_up=catch_up)
+        elif "cron" not in options and (idle := sorted(options.keys() & {"tz", "catch_up"})):
+            raise InvalidArgument(f"{idle[0]} of {name} has no effect without cron")
         return cls(topic, {"task": name}, policy, options)
