@@ -69,7 +69,6 @@ from chronosdb.client.results import (
     stored_event,
     story_of,
 )
-from chronosdb.client.runtime.log import log
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
@@ -96,7 +95,6 @@ from chronosdb.common.arguments import (
     time_ms,
 )
 from chronosdb.common.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue
-from chronosdb.common.durability import insync_warning
 from chronosdb.common.id_walk import IdWalk
 from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.common.retention import RetentionWarning, window_warning
@@ -201,8 +199,8 @@ class Client:
             name: The topic name: letters, digits, ".", "_" and "-".
             partitions: The number of partitions.
             replication: The number of replicas per partition.
-            min_insync: The smallest size of the in-sync set. A publish waits for a majority of
-                that set, or for all of it with `acks="all"`.
+            min_insync: The fewest disks that have an event when its publish returns, and the
+                smallest size of the in-sync set.
             acks: The default acknowledgement level; see `publish`.
             retention: The age in seconds after which fully consumed events may be deleted.
             exist_ok: Return an existing topic as it is, even if its partitions or settings differ.
@@ -227,8 +225,6 @@ class Client:
         self._cluster.update_topic(reply)
         if reply.created and (warning := window_warning(name, checked, reply.topic.settings)):
             warnings.warn(warning, RetentionWarning, stacklevel=2)
-        if warning := insync_warning(name, reply.topic.settings, checked):
-            log.warning("%s", warning)
         return reply.topic
 
     async def update_topic(
@@ -257,8 +253,6 @@ class Client:
         self._cluster.update_topic(reply)
         if warning := window_warning(name, changes, reply.topic.settings):
             warnings.warn(warning, RetentionWarning, stacklevel=2)
-        if warning := insync_warning(name, reply.topic.settings, [*changes, *names]):
-            log.warning("%s", warning)
         return reply.topic
 
     async def split_topic(

@@ -6,9 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from chronosdb.client import Client, sync
+from chronosdb.client import sync
 from chronosdb.client.cli import consume
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
@@ -46,17 +45,6 @@ def test_topic_create_passes_settings(chronos) -> None:
     (created,) = chronos("--json", *words).json
     assert created["settings"] == {"max_attempts": 2, "ack_timeout_ms": 300_000}
     chronos("topic create slow --set max_attempts=many", code=Exit.USAGE)
-
-
-@pytest.mark.parametrize("verb", ["create", "update"])
-def test_a_min_insync_that_publishes_do_not_wait_for_is_warned_of(chronos, monkeypatch, verb):
-    async def on_cluster(db, name, *_, **_settings):
-        return replace(await db.topic(name), settings={"replication": 3, "min_insync": 3})
-
-    chronos("topic list")  # This creates the topic.
-    monkeypatch.setattr(Client, f"{verb}_topic", on_cluster)
-    printed = chronos(f"topic {verb} orders --set min_insync=3")
-    assert printed.err.startswith("warning: topic orders has min_insync 3")
 
 
 def test_topics_are_created_listed_and_shown(chronos) -> None:

@@ -81,7 +81,7 @@ def test_votes_end_where_they_survive_any_loss_that_they_can(seed):
         ("a1 b1", {"replication": 3}, "", ["a1", "b1", "a"]),
         ("b1", {"replication": 1}, "", ["b1"]),
         ("a1 b1 c1", {"replication": 3}, "a1", ["b1", "c1"]),
-        ("a1 b1 c1", {"replication": 3, "min_insync": 3, "acks": 2}, "", ["a1", "b1", "c1", "a"]),
+        ("a1 b1 c1", {"replication": 3, "min_insync": 3}, "", ["a1", "b1", "c1", "a"]),
     ],
 )
 def test_the_losses_that_would_stop_a_partition(isr, settings, down, fatal):

@@ -1,7 +1,6 @@
 """`chronos topic`: create, update, split, list, show, delete."""
 
 import sys
-from collections.abc import Collection
 from typing import Any, Final, TypeAlias
 
 import click
@@ -12,7 +11,6 @@ from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.split import split
 from chronosdb.client.cli.values import format_time, parse_setting, parsed_by
 from chronosdb.common.arguments import ACKS
-from chronosdb.common.durability import insync_warning
 from chronosdb.wire import topic_settings
 from chronosdb.wire.limits import MAX_REPLICATION
 from chronosdb.wire.messages import ReadTimeline
@@ -91,7 +89,7 @@ def create(app: App, /, name: str, partitions: int, settings: _Settings, **optio
     """
     given: dict[str, Any] = dict(settings)
     given.update({word: value for word, value in options.items() if value is not None})
-    _show_changed(app, app.run(lambda db: db.create_topic(name, partitions, **given)), given)
+    _show(app, app.run(lambda db: db.create_topic(name, partitions, **given)))
 
 
 @topic.command(epilog=_SETTINGS_HELP)
@@ -117,7 +115,7 @@ def update(app: App, name: str, settings: _Settings, reset: tuple[str, ...]) -> 
         raise click.UsageError("Nothing to change: give --set NAME=VALUE or --reset NAME.")
     changes: dict[str, Any] = dict(settings)
     info = app.run(lambda db: db.update_topic(name, reset=reset, **changes))
-    _show_changed(app, info, [*changes, *reset])
+    _show(app, info)
 
 
 topic.add_command(split)
@@ -183,12 +181,6 @@ def delete(app: App, name: str, yes: bool) -> None:
         app.output.json({"topic": name, "deleted": True})
     else:
         app.output.text([f'topic "{name}" was deleted'])
-
-
-def _show_changed(app: App, info: TopicInfo, changed: Collection[str]) -> None:
-    if warning := insync_warning(info.name, info.settings, changed):
-        app.output.note(f"warning: {warning}")
-    _show(app, info)
 
 
 def _show(app: App, info: TopicInfo) -> None:

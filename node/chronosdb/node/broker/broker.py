@@ -8,7 +8,6 @@ from typing import Final
 
 import trio
 
-from chronosdb.common.durability import insync_warning
 from chronosdb.common.retention import window_warning
 from chronosdb.node.broker.dead_letters import DeadLetterPublisher
 from chronosdb.node.broker.effect_gate import EffectGate
@@ -437,7 +436,7 @@ class Broker:
         )
         await self._metadata.propagate()
         info = self.topic(name)
-        _log_warnings(info, changes, reset)
+        _log_warning(info, changes)
         return info
 
     def check_update(
@@ -573,7 +572,7 @@ class Broker:
             await self._partition_manager.created(info)
         if result.created:
             logger.info("topic %s was created", info.name)
-            _log_warnings(info, command.settings)
+            _log_warning(info, command.settings)
         return info, result.created
 
     async def _open_partitions(self, topic: str, index: int | None) -> None:
@@ -596,9 +595,8 @@ class Broker:
         logger.info("topic %s was deleted", info.name)
 
 
-def _log_warnings(info: TopicInfo, given: Mapping[str, int], reset: Sequence[str] = ()) -> None:
-    insync = insync_warning(info.name, info.settings, [*given, *reset])
-    for warning in filter(None, (window_warning(info.name, given, info.settings), insync)):
+def _log_warning(info: TopicInfo, given: Mapping[str, int]) -> None:
+    if warning := window_warning(info.name, given, info.settings):
         logger.warning("%s", warning)
 
 

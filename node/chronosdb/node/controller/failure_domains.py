@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
-from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.replication.quorum import default_min_insync, meets_every_quorum, quorum
 from chronosdb.raft import TopicInfo
 from chronosdb.raft.machine.by_machine import MachineOf, machine_count
@@ -103,13 +102,12 @@ class _Quorum(NamedTuple):
 
     isr: frozenset[str]
     min_insync: int
-    needs_all: bool
 
     @classmethod
     def of(cls, topic: TopicInfo, isr: Sequence[str]) -> _Quorum:
         settings = topic.settings
         least = settings.get("min_insync") or default_min_insync(settings.get("replication", 1))
-        return cls(frozenset(isr), least, settings.get("acks") == Acks.ALL)
+        return cls(frozenset(isr), least)
 
     def is_met(self, running: Collection[str], machine_of: MachineOf) -> bool:
         """Tell whether the replicas that are `running` can elect a leader and commit."""
@@ -122,8 +120,7 @@ class _Quorum(NamedTuple):
 
     def _for_commit(self, in_sync: int) -> int:
         # The leader can drop the missing replicas from the ISR, down to `min_insync`.
-        smallest_isr = min(in_sync, self.min_insync)
-        return smallest_isr if self.needs_all else quorum(smallest_isr)
+        return min(in_sync, self.min_insync)
 
 
 def _falls_short(running: Collection[str], domain: Domain, needed: int) -> bool:

@@ -9,12 +9,11 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from chronosdb.common.durability import insync_warning
 from chronosdb.node.configuration.worker_addresses import start_order
 from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.peers.fanout_messages import NodeReading
-from chronosdb.node.replication.quorum import default_min_insync, quorum
+from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.node.runtime.scheduling.yielder import Yielder
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
 from chronosdb.raft.machine.by_machine import MachineOf, machine_count
@@ -95,10 +94,10 @@ def _faults(
         len(topic.replicas[index]), topic.settings.get("replication", 1)
     )
     min_insync = topic.settings.get("min_insync") or default_min_insync(wanted)
-    machines_needed = min(quorum(machine_count(isr, machine_of)), min_insync)
+    machines_needed = min(machine_count(isr, machine_of), min_insync)
     if not served:
         yield ProblemKind.NO_LEADER
-    elif in_sync < min(quorum(len(isr)), min_insync) or machines < machines_needed:
+    elif in_sync < min(len(isr), min_insync) or machines < machines_needed:
         yield ProblemKind.NO_QUORUM
     if in_sync < wanted or machines < machine_count(bound_for, machine_of):
         yield ProblemKind.UNDER_REPLICATED
@@ -136,13 +135,6 @@ def two_replica_notices(view: ClusterView, machines: int) -> Iterator[m.Problem]
                 f" `chronos cluster set-replication {topic.name} 3`"
             )
             yield m.Problem("two_replicas", NOTICE, "", topic.name, message)
-
-
-def insync_notices(view: ClusterView) -> Iterator[m.Problem]:
-    """Give a notice for each topic whose publishes do not wait for `min_insync` replicas."""
-    for topic in view.topics.values():
-        if message := insync_warning(topic.name, topic.settings):
-            yield m.Problem("min_insync_unenforced", NOTICE, "", topic.name, message)
 
 
 def metadata_problems(

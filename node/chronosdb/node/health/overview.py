@@ -10,7 +10,6 @@ import msgspec
 import trio
 
 from chronosdb.node.health.availability import (
-    insync_notices,
     metadata_problems,
     node_problems,
     shared_addresses,
@@ -197,7 +196,6 @@ class Overview:
         if not self._one_machine:
             reported += bounded(shared_addresses(nodes))
             reported += bounded(two_replica_notices(view, machines))
-            reported += bounded(insync_notices(view))
             running = {*reports.readings, *heard}
             found = single_points_of_failure(view, running, is_problem=self._requires_redundancy)
             reported += bounded(found)

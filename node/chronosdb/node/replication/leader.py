@@ -99,6 +99,7 @@ class Leadership(Replication, LeaderEpoch):
         self._isr = in_sync
         self._name = name
         self.high_watermark = high_watermark
+        self.is_quorum_short = False
         self._now_s = plan.env.clock.now_s
         #: Awaited before serving. By then this log defines the committed history, even after an
         #: unclean election.
@@ -458,6 +459,8 @@ class Leadership(Replication, LeaderEpoch):
         if self._error is not None or self._epoch_end_lsn is None:
             return
         isr = self._isr
+        least = isr.assignment.min_insync
+        self.is_quorum_short = least > 2 and quorum.falls_short(isr.isrs, least)
         lsn = quorum.watermark(isr.isrs, isr.synced, self._context.me, isr.assignment.machine_of)
         # Records of earlier epochs commit only together with one of this epoch. Until then, a log
         # that ends in a newer epoch than theirs could still win an election.

@@ -25,6 +25,11 @@ def default_min_insync(replication: int) -> int:
     return 1 if replication <= 2 else replication // 2 + 1
 
 
+def falls_short(isrs: Sequence[Collection[str]], min_insync: int) -> bool:
+    """Return whether a quorum is fewer disks than `min_insync`, although the ISR has more."""
+    return any(quorum(len(isr)) < min(min_insync, len(isr)) for isr in isrs)
+
+
 def fewest_machines(min_insync: int, replicas: Collection[str], machine_of: MachineOf) -> int:
     """Return how many machines an ISR must keep: `min_insync`, unless `replicas` are on fewer."""
     return min(min_insync, machine_count(replicas, machine_of))

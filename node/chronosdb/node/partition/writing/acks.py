@@ -42,6 +42,8 @@ class Replication(Protocol):
 
     #: The LSN below which all records are committed. It never falls.
     high_watermark: int
+    #: Whether that quorum is fewer disks than `min_insync`. Publishes then wait for all replicas.
+    is_quorum_short: bool
 
     @property
     def fully_replicated_lsn(self) -> int:

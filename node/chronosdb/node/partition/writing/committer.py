@@ -710,8 +710,10 @@ class Committer:
     def _appended(self, group: WriteGroup, written: Sequence[Record]) -> None:
         """Remember the group's records, which are now in the log, and start replicating them."""
         self._written = group, written
-        if self._replication is not None:
-            self._replication.appended(by_all=Acks.ALL in map(_acks_of, self._cycle.proposals))
+        if (replication := self._replication) is not None:
+            proposals = self._cycle.proposals
+            acks_of = _raised_acks_of if replication.is_quorum_short else _acks_of
+            replication.appended(by_all=Acks.ALL in map(acks_of, proposals))
 
     def _stored(self) -> None:
         """Continue with a write group that has become durable on this node.
@@ -785,11 +787,14 @@ class Committer:
 
     def _answer(self, proposals: Sequence[Proposal]) -> None:
         """Answer committed proposals, except those that must wait for all in-sync replicas."""
-        if self._replication is not None and Acks.ALL in map(_acks_of, proposals):
-            # Duplicates wait too: the original may not be on all in-sync replicas yet.
-            self._deferred += [(self._log.end_lsn, p) for p in proposals if p.acks == Acks.ALL]
-            self.replicated()
-            proposals = [proposal for proposal in proposals if proposal.acks != Acks.ALL]
+        if self._replication is not None:
+            acks_of = _raised_acks_of if self._replication.is_quorum_short else _acks_of
+            if Acks.ALL in map(acks_of, proposals):
+                # Duplicates wait too: the original may not be on all in-sync replicas yet.
+                end_lsn = self._log.end_lsn
+                self._deferred += [(end_lsn, p) for p in proposals if acks_of(p) == Acks.ALL]
+                self.replicated()
+                proposals = [proposal for proposal in proposals if acks_of(proposal) != Acks.ALL]
         self._answers.commit(proposals)
 
     def _apply(self, group: WriteGroup, written: Sequence[Record]) -> None:
@@ -858,3 +863,9 @@ class Committer:
         self._state.slide_window(self.stamper.reached_ms(now_ms), window_ms)
         self._window_checked_ms = now_ms
         return True
+
+
+def _raised_acks_of(proposal: Proposal) -> Acks:
+    """Return what a proposal waits for while a quorum is fewer disks than `min_insync`."""
+    is_raised = proposal.acks == Acks.QUORUM and isinstance(proposal, PublishProposal)
+    return Acks.ALL if is_raised else proposal.acks

@@ -5,7 +5,6 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta, Struct, field
 
 from chronosdb.common.arguments import check_reset, check_settings, split_pause_ms
-from chronosdb.common.durability import insync_warning
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -61,9 +60,7 @@ async def list_topics(call: Call) -> m.TopicsReply:
 async def create_topic(call: Call, topic: Name, body: NewTopic) -> m.TopicInfo:
     """Create a topic, or confirm that an identical one exists."""
     settings = _numbers(body.settings)
-    info = (await call.retry(call.session.create_topic, topic, body.partitions, settings)).topic
-    call.warning = insync_warning(topic, info.settings, settings) or ""
-    return info
+    return (await call.retry(call.session.create_topic, topic, body.partitions, settings)).topic
 
 
 @routes.get("/topics/{topic}")
@@ -78,9 +75,7 @@ async def update_topic(call: Call, topic: Name, body: TopicChange) -> m.TopicInf
     settings = {name: value for name, value in body.settings.items() if value is not None}
     reset = check_reset(sorted(body.settings.keys() - settings.keys()))
     changes = _numbers(settings)
-    info = (await call.retry(call.session.update_topic, topic, changes, reset)).topic
-    call.warning = insync_warning(topic, info.settings, [*changes, *reset]) or ""
-    return info
+    return (await call.retry(call.session.update_topic, topic, changes, reset)).topic
 
 
 @routes.delete("/topics/{topic}")
