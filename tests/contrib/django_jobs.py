@@ -19,7 +19,6 @@ from django.urls import get_script_prefix
 from django.utils import timezone, translation
 
 from chronosdb.contrib.django import current_event
-from chronosdb.contrib.django.current import RUNNING
 from tests.contrib.django_site import FRAMEWORK
 from tests.support.waiting import blocking_until as until
 
@@ -101,20 +100,6 @@ async def export(context, folder, cleanup_s=0.01):
     finally:
         await asyncio.sleep(cleanup_s)
         await asyncio.to_thread(lock.unlink)
-
-
-@task
-async def hold_async(folder):
-    await asyncio.to_thread(hold.func, folder)
-
-
-@task
-async def ignores_stops(folder):
-    """Work on until the worker knows of a stop, without asking as a task would."""
-    Path(folder, "runs").touch()  # noqa: ASYNC240
-    while not RUNNING.get().is_stopping:  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-    await asyncio.sleep(0.05)
 
 
 @task

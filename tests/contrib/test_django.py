@@ -151,13 +151,6 @@ class TestWithOneWorker:
         until(lambda: db.story("shared.default", result.id).groups[0].state == "stopped")
 
     @pytest.mark.usefixtures("worker")
-    def test_an_async_task_that_does_not_ask_outlasts_a_stop(self, jobs, db, tmp_path):
-        result = jobs.ignores_stops.enqueue(str(tmp_path))
-        until((tmp_path / "runs").exists)
-        db.cancel("shared.default", result.id, running=True)
-        assert finished(result).status == "SUCCESSFUL"
-
-    @pytest.mark.usefixtures("worker")
     def test_async_tasks_and_contexts(self, jobs):
         from asgiref.sync import async_to_sync  # noqa: PLC0415 - part of Django
 
@@ -334,7 +327,7 @@ class TestWithAWorkerThatCancels:
     @staticmethod
     def worker(jobs, tmp_path_factory, server):  # noqa: ARG004 - sets Django up
         site = Site(tmp_path_factory.mktemp("site"), server, "cancels")
-        with site.configured(), site.worker("--async-cancel") as program:
+        with site.configured(), site.worker() as program:
             yield program
 
     @pytest.mark.long
@@ -361,9 +354,9 @@ class TestWithAWorkerThatCancels:
 
 
 @pytest.mark.long
-def test_an_async_task_can_succeed_after_its_timeout(jobs, site, tmp_path):
+def test_a_def_task_can_succeed_after_its_timeout(jobs, site, tmp_path):
     with site.worker("--timeout", "1", "--concurrency", "2") as worker:
-        result = jobs.hold_async.enqueue(str(tmp_path))
+        result = jobs.hold.enqueue(str(tmp_path))
         until(lambda: runs_in(tmp_path))
         until(lambda: "TimeoutError" in worker.output)
         (tmp_path / "go").touch()
@@ -496,18 +489,8 @@ def test_a_task_runs_again_if_the_stop_signal_has_killed_its_child(
 
 
 @pytest.mark.long
-def test_an_async_task_is_not_cancelled_when_the_grace_period_ends(jobs, site, tmp_path):
-    with site.worker("--grace", "0") as worker:
-        jobs.export.enqueue(str(tmp_path))
-        until((tmp_path / "lock").exists)
-        worker.process.terminate()
-        assert worker.process.wait(20) == 0
-    assert (tmp_path / "lock").exists()
-
-
-@pytest.mark.long
 def test_an_async_task_cleans_up_when_the_grace_period_ends(jobs, site, tmp_path):
-    with site.worker("--async-cancel", "--grace", "0") as worker:
+    with site.worker("--grace", "0") as worker:
         result = jobs.export.enqueue(str(tmp_path))
         until((tmp_path / "lock").exists)
         worker.process.terminate()
@@ -519,7 +502,7 @@ def test_an_async_task_cleans_up_when_the_grace_period_ends(jobs, site, tmp_path
 
 @pytest.mark.long
 def test_an_async_task_cleans_up_after_its_timeout_before_it_is_repeated(jobs, site, tmp_path):
-    with site.worker("--async-cancel", "--timeout", "2", "--concurrency", "2"):
+    with site.worker("--timeout", "2", "--concurrency", "2"):
         result = finished(jobs.export.enqueue(str(tmp_path)))
     assert result.return_value == "free"
 

@@ -151,7 +151,7 @@ class InProcess:
             raise
         finally:
             call.end_s = min(call.end_s, trio.current_time())
-            call.has_failed |= call.end_s - call.start_s >= self.life.plan.timeout_s - 0.001
+            call.has_failed |= call.end_s - call.start_s >= self.life.plan.limit_s - 0.001
         then = call.job.then if is_first else ""
         call.has_failed |= then in {"fail", "panic", "reject"}
         return then
@@ -274,7 +274,7 @@ class WorkerProcess(InProcess):
                 assert _thread_left.wait(_THREAD_S)
                 self._world.stage.notice_threads()
 
-        # A timeout cancels this task, but not the thread.
+        # A shutdown cancels this task, but not the thread.
         call, is_first = self._begin(payload)
         call.attempt = event.attempt
         self._world.start_soon(work)

@@ -149,7 +149,6 @@ def _worker(rng, mode):
         options["mode"] = rng.choice((None, mode))
         options["credits"] = rng.choice((None, None, 12, 100))
         options["timeout"] = rng.choice((8, 300, 300))
-        options["strict_concurrency"] = rng.random() < 0.5
     return Consumer(rng.choice(WORKERS), options)
 
 

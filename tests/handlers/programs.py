@@ -87,6 +87,11 @@ class Consumer:
     def timeout_s(self):
         return self.options.get("timeout", {"webhook": 30, "pull": inf}.get(self.kind, 300))
 
+    @property
+    def limit_s(self):
+        """The time after which a call has failed. A thread cannot be interrupted, and gets more."""
+        return self.timeout_s + (max(self.timeout_s, 300) if self.kind == "def" else 0)
+
 
 @dataclass(frozen=True)
 class Group:

@@ -148,18 +148,22 @@ describe("a worker", { concurrency: true }, () => {
     assert.deepEqual([state.codes, failures[0]?.error_type], [["timeout"], "TimeoutError"]);
   });
 
-  it("keeps the place of a call that ignores its timeout, and does not ack it", async (t) => {
+  it("keeps the place and the event of a call that ignores its timeout, and then acks it", async (t) => {
     const { db, topic } = await setUp(t, {
       settings: { ...PATIENT, backoff_ms: "1h", backoff_max_ms: "1h" },
     });
     await db.publishMany(topic, numbered(2));
     const { open, opened } = gate();
-    db.worker(topic, "g", () => opened, { timeout: "50ms", ...quiet });
-    await outcome(db, topic, "e0", "retrying");
+    const codes: string[] = [];
+    const onError = (error: unknown) => void codes.push((error as ChronosError).code);
+    db.worker(topic, "g", () => opened, { timeout: "50ms", onError });
+    await until(() => codes.includes("timeout"));
+    await sleep(200);
+    await outcome(db, topic, "e0", "leased");
     await outcome(db, topic, "e1", "waiting");
     open();
     await outcome(db, topic, "e1", "acked");
-    await outcome(db, topic, "e0", "retrying");
+    await outcome(db, topic, "e0", "acked");
   });
 
   it("runs a job longer than its lease once, even if its node falls silent", async (t) => {

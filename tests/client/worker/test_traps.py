@@ -95,6 +95,7 @@ async def test_three_errors_name_their_remedies(db):
 
 @pytest.mark.long
 @pytest.mark.parametrize("limit", [None, 2])
+@pytest.mark.usefixtures("impatient")
 async def test_hung_threads_suspend_only_their_handler(db, limit):
     worker = Worker(concurrency=limit)
     unblock = threading.Event()

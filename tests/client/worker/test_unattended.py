@@ -19,7 +19,10 @@ def unblock():
 
 
 @pytest.mark.long
-async def test_a_hung_thread_is_replaced_and_the_log_shows_where(db, unblock, caplog) -> None:
+@pytest.mark.usefixtures("impatient")
+async def test_a_hung_thread_is_replaced_in_the_end_and_the_log_shows_where(
+    db, unblock, caplog
+) -> None:
     handled = []
 
     def ask_the_bank() -> None:
@@ -39,7 +42,7 @@ async def test_a_hung_thread_is_replaced_and_the_log_shows_where(db, unblock, ca
 
 
 @pytest.mark.long
-async def test_strict_concurrency_waits_for_a_call_that_timed_out(db, unblock) -> None:
+async def test_a_call_that_timed_out_keeps_its_place(db, unblock) -> None:
     calls = []
 
     def handle(text: str) -> None:
@@ -48,14 +51,15 @@ async def test_strict_concurrency_waits_for_a_call_that_timed_out(db, unblock) -
             unblock.wait(30)
 
     await db.publish_many("t", [Event(payload=b"hang"), Event(payload=b"next")])
-    async with worker_of(handle, timeout=0.2, strict_concurrency=True).running(db):
-        await trio.sleep(5)
+    async with worker_of(handle, timeout=0.2).running(db):
+        await trio.sleep(1)
         assert calls == ["hang"]
         unblock.set()
         await until(lambda: "next" in calls, 3600, every_s=0.01)
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("impatient")
 async def test_a_worker_stops_past_its_limit_of_lost_threads(db, unblock) -> None:
     await db.publish_many("t", [Event(payload=b"")] * 9)
     worker = worker_of(lambda: unblock.wait(30), timeout=0.05, max_lost_threads=2)
@@ -127,7 +131,8 @@ async def test_middleware_sees_a_timeout_and_cannot_make_it_a_success(db, instea
 
 
 @pytest.mark.long
-async def test_def_middleware_sees_a_late_return_as_a_timeout(db, unblock) -> None:
+@pytest.mark.usefixtures("impatient")
+async def test_def_middleware_sees_a_return_after_it_was_given_up_as_a_timeout(db, unblock) -> None:
     failed = threading.Event()
     worker = worker_of(lambda: unblock.wait(30), timeout=0.1)
 
@@ -213,18 +218,39 @@ async def test_whatever_a_handler_raises_uses_an_attempt(db, kind, error) -> Non
 
 
 @pytest.mark.long
-async def test_a_strict_call_that_timed_out_keeps_the_place_of_its_key(db, unblock) -> None:
+@pytest.mark.parametrize("mode", ["keyed", "fair"])
+async def test_a_call_that_timed_out_keeps_the_place_of_its_key(db, unblock, mode) -> None:
     calls = []
 
     def handle(text: str) -> None:
         calls.append(text)
         unblock.wait(30)
 
-    await db.create_group("t", "g", mode="fair")
-    await db.update_group("t", "g", key_concurrency=1)
+    await db.create_group("t", "g", mode=mode)
+    if mode == "fair":
+        await db.update_group("t", "g", key_concurrency=1)
     await db.publish_many("t", [Event(payload=text, key=b"a") for text in (b"1", b"2")])
-    async with worker_of(handle, concurrency=2, timeout=0.2, strict_concurrency=True).running(db):
-        await trio.sleep(100)
+    async with worker_of(handle, concurrency=2, timeout=0.2).running(db):
+        await trio.sleep(2)
         assert calls == ["1"]
         unblock.set()
         await until(lambda: "2" in calls, 3600, every_s=0.01)
+
+
+@pytest.mark.long
+async def test_a_call_that_returns_after_its_timeout_has_succeeded(db, unblock) -> None:
+    attempts = []
+    reports = []
+
+    def handle(event: SyncDelivery) -> None:
+        attempts.append(event.attempt)
+        reports.append(unblock.wait(30))
+
+    await db.publish("t", b"")
+    async with (worker := worker_of(handle, concurrency=2, timeout=0.2)).running(db):
+        await trio.sleep(6)  # Longer than the timeout, its margin and the ack timeout.
+        assert attempts == [1]
+        assert worker.status().healthy
+        unblock.set()
+        await until(lambda: reports, 3600, every_s=0.01)
+    assert (attempts, await outcome(db)) == ([1], (0, []))

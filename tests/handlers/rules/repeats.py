@@ -155,7 +155,7 @@ def _justified(view, earlier, later):
     is_unsettled = overlap([*view.around.unsettled, *view.around.splits], *span)
     is_given_up = life.plan.kind == "webhook"
     is_cut_short = is_dead and earlier.end_s == life.left_s
-    is_overdue = earlier.end_s >= earlier.start_s + life.plan.timeout_s
+    is_overdue = earlier.end_s >= earlier.start_s + life.plan.limit_s
     fits = {
         "nacked": earlier.has_failed and (is_overdue or not is_cut_short),
         "interrupted": has_left or (is_given_up and is_unsettled),

@@ -243,10 +243,8 @@ def _held_until_s(view, call):
         return call.start_s
     if plan.kind == "webhook" and view.around.ledger.stops(call.job):
         return call.end_s - view.around.transit_s  # The endpoint notices the close a moment later.
-    if plan.options.get("strict_concurrency") and "key_concurrency" in view.group.limits:
-        return call.end_s
     # A worker that was told to stop releases its events after its grace period, and then exits.
-    ends_s = call.end_s, call.start_s + plan.timeout_s, call.life.left_s + _GRACE_S
+    ends_s = call.end_s, call.start_s + plan.limit_s, call.life.left_s + _GRACE_S
     return min(*ends_s, view.history.publishes[call.job].expires_s)
 
 

@@ -351,7 +351,7 @@ def stopped_handlers_are_told(view):
             continue
         for stop in around.ledger.stops(call.job):
             begin_s = max(stop.returned_s, call.start_s)
-            end_s = min(call.told_s, call.end_s, call.start_s + plan.timeout_s)
+            end_s = min(call.told_s, call.end_s, call.start_s + plan.limit_s)
             has_no_lease = (
                 view.may_have_lost_lease(call)
                 or overlap(view.rewinds, min(stop.called_s, call.start_s - 1), end_s)

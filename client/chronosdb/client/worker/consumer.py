@@ -23,8 +23,6 @@ from chronosdb.client.worker.handler_thread import HandlerThread
 from chronosdb.client.worker.slot import UNWIND_S, Slot
 from chronosdb.wire.errors import ChronosError
 
-#: How often `Consumer._keep_lease` renews the lease of a call that runs on after its timeout.
-_RENEWAL_S: Final = 10.0
 #: How long a shutdown waits for the nack of a call that had timed out.
 _LAST_NACK_S: Final = 0.5
 
@@ -60,10 +58,7 @@ class Consumer:
         self._now = loop_clock()
         #: The deadline of each running call, earliest first.
         self._running: dict[Slot, float] = {}
-        #: With `strict_concurrency`: the threads whose calls run on after their timeout, each with
-        #: the time at which we began to wait for it.
-        self._overdue: dict[HandlerThread, float] = {}
-        #: The threads that were replaced after a timeout, and were still busy when last checked.
+        #: The threads that were given up after a timeout, and were still busy when last checked.
         self._lost: list[HandlerThread] = []
 
     @property
@@ -74,12 +69,11 @@ class Consumer:
     @property
     def stuck(self) -> bool:
         """Whether a call has outlived its timeout and cannot be interrupted or replaced."""
-        deadlines_s = (*self._running.values(), *self._overdue.values())
-        return any(at_s + self._margin_s < self._now() for at_s in deadlines_s)
+        return any(at_s + self._margin_s < self._now() for at_s in self._running.values())
 
     @property
     def lost_threads(self) -> int:
-        """The number of threads that are still in a call that timed out."""
+        """The number of threads that were given up, and are still in their calls."""
         self._lost = [thread for thread in self._lost if thread.busy]
         return len(self._lost)
 
@@ -87,7 +81,7 @@ class Consumer:
         """Handle one event at a time. Return False once the events end, or True if a slot `ends_task`.
 
         A timeout ends the current slot, and a new one is made. A thread cannot be interrupted, so
-        the old slot's thread is abandoned, or with `strict_concurrency` waited for.
+        it gets more time, and is abandoned only after that.
 
         Raises:
             WorkerStuck: more than `max_lost_threads` threads hang.
@@ -96,9 +90,7 @@ class Consumer:
             while True:
                 with closing(new_slot()) as slot:
                     await self._serve_in_slot(events, slot)
-                if slot.thread is not None and self._handler.strict_concurrency:
-                    await self._wait_for_overdue(slot.thread)
-                elif slot.thread is not None:
+                if slot.thread is not None:
                     self._lost.append(slot.thread)
                     if self.lost_threads > self._handler.max_lost_threads:
                         raise WorkerStuck(
@@ -109,45 +101,6 @@ class Consumer:
                 if slot.ends_task:
                     return True
         return False
-
-    async def _wait_for_overdue(self, thread: HandlerThread) -> None:
-        """Wait for a call that timed out to return. Meanwhile it can make the worker `stuck`."""
-        self._overdue[thread] = self._now()
-        try:
-            await thread.wait_until_idle()
-        finally:
-            del self._overdue[thread]
-
-    async def _keep_lease(self, event: Delivery, thread: HandlerThread) -> None:
-        """Renew the lease of an event whose `def` call has timed out, until that call returns.
-
-        This is done only in a group that limits concurrency. The node counts leases, so a nack
-        would let it start another call while this one still runs.
-        """
-        if not (thread.busy and not event.settled and await self._is_limited(event)):
-            return
-        log.warning(
-            "%s: event %r has timed out, and is retried once its call has returned",
-            self._handler.name,
-            event.message_id,
-        )
-        self._overdue[thread] = self._now()
-        try:
-            while thread.busy:
-                with suppress(ChronosError):
-                    await event.extend(3 * _RENEWAL_S)
-                with anyio.move_on_after(_RENEWAL_S):
-                    await thread.wait_until_idle()
-        finally:
-            del self._overdue[thread]
-
-    async def _is_limited(self, event: Delivery) -> bool:
-        """Tell whether an event's lease counts against a `concurrency` or `key_concurrency`."""
-        try:
-            controls = (await self._db.group(self._handler.topic, self._handler.group)).controls
-        except ChronosError:
-            return False
-        return bool(controls.concurrency or (controls.key_concurrency and event.key))
 
     async def _serve_in_slot(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
         """Handle events in one slot, until a call is stopped, times out or is its task's last.
@@ -217,12 +170,33 @@ class Consumer:
                     break
                 if slot.cause:
                     continue
-                if slot.event is not None and _is_committing(slot.event):
-                    del self._running[slot]  # It waits for the nodes, which is not its fault.
+                if self._may_go_on(slot, now_s):
+                    del self._running[slot]
                     self._running[slot] = now_s + self._handler.timeout_s
                 else:
                     slot.expire(now_s)
             await anyio.sleep_until(next_s)
+
+    def _may_go_on(self, slot: Slot, now_s: float) -> bool:
+        """Tell whether a call that has passed its deadline is left running.
+
+        Failing a thread's call would let the node start its retry, or its key's next event, beside it.
+        """
+        assert slot.event is not None
+        if _is_committing(slot.event):  # It waits for the nodes, which is not its fault.
+            return True
+        if slot.thread is None or not slot.thread.busy or slot.thread.is_interruptible:
+            return False
+        if slot.given_until_s is None:
+            slot.given_until_s = now_s + self._handler.overdue_s
+            log.warning(
+                "%s: event %r has timed out; its thread cannot be interrupted, and gets %g s more",
+                self._handler.name,
+                slot.event.message_id,
+                self._handler.overdue_s,
+                exc_info=slot.error().with_traceback(slot.thread.traceback()),
+            )
+        return now_s < slot.given_until_s
 
     async def enforce_stops(self, events: Subscription) -> None:
         """Cancel the calls of an `async def` handler whose events are to stop. Runs until cancelled."""
@@ -252,7 +226,7 @@ class Consumer:
                 raise
         finally:
             del self._running[slot]
-            slot.event = None
+            slot.event = slot.given_until_s = None
 
     def _report(self, event: Delivery, started_s: float, outcome: Outcome) -> None:
         """Pass a `CallReport` of a finished call to `on_call`."""
@@ -276,8 +250,6 @@ class Consumer:
         error = slot.error() if slot.failure is None else slot.failure
         slot.failure = None  # Its traceback keeps the variables of the call alive.
         slot.ending = RETURNED
-        if slot.cause == "timeout" and self._handler.strict_concurrency and slot.thread is not None:
-            await self._keep_lease(event, slot.thread)
         cause, *others = leaf_exceptions(error)  # A task group wraps even a single exception.
         subject = f"{self._handler.name}: event {event.message_id!r}, attempt {event.attempt}"
         delay = None

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
@@ -11,6 +11,9 @@ from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.worker.signature import Source
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.event import Time
+
+#: The least time for which a thread's call may go on after its timeout.
+OVERDUE_S: Final = 300.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +35,11 @@ class Handler:
     group_rate: float | None
     max_lost_threads: int
     priority: int
-    strict_concurrency: bool
+
+    @property
+    def overdue_s(self) -> float:
+        """How long a call may go on after its timeout, because nothing can interrupt it."""
+        return max(self.timeout_s, OVERDUE_S) if self.threaded else 0.0
 
 
 Outcome: TypeAlias = Literal["ok", "error", "timeout", "retry", "reject", "stopped"]

@@ -63,6 +63,20 @@ def shared_threads() -> Iterator[None]:
             idle.pop().calls.put(None)
 
 
+_CALLING: Final = ContextVar["HandlerThread"]("chronosdb.handler_thread")
+
+
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """In a `def` call: let its timeout apply at once, because middleware can end this block."""
+    thread = _CALLING.get()
+    thread.is_interruptible = True
+    try:
+        yield
+    finally:
+        thread.is_interruptible = False
+
+
 class HandlerThread:
     """A thread that makes one call of a handler at a time, started on first use.
 
@@ -82,8 +96,9 @@ class HandlerThread:
         self._thread: _Thread | None = None
         #: Set when the latest call has returned; None before the first call.
         self._returned: anyio.Event | None = None
-        #: Set when the running call has exceeded its timeout. The thread then gets no further call.
+        #: Set when the running call was given up. The thread then gets no further call.
         self.timed_out = False
+        self.is_interruptible = False
 
     @property
     def busy(self) -> bool:
@@ -133,6 +148,7 @@ class HandlerThread:
     ) -> None:
         """In the thread: run the middleware and the handler, and tell the event loop the result."""
         forget_async_library()
+        _CALLING.set(self)
         try:
             with own:
                 value = _not_coroutine(

@@ -233,7 +233,7 @@ class Supervisor:
             group=handler.group,
             credits=handler.credits,
             start=handler.start,
-            max_runtime=handler.timeout_s + self._margin_s,
+            max_runtime=handler.timeout_s + handler.overdue_s + self._margin_s,
             buffer_bytes=handler.buffer_bytes,
             # The next call can hold the GIL before the previous call's ack is written, so allow for
             # the length of two calls.

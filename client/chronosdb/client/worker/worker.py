@@ -99,7 +99,6 @@ class Worker:
         buffer_bytes: int = BUFFER_BYTES,
         max_lost_threads: int | None = None,
         priority: int = 0,
-        strict_concurrency: bool = False,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function to handle the events of `topic`.
 
@@ -114,8 +113,8 @@ class Worker:
             topic: The topic to consume.
             group: The consumer group to join.
             concurrency: The maximum number of simultaneous calls in this worker.
-            timeout: The time after which a call counts as failed. An async call is cancelled, and
-                the thread of a `def` call is replaced.
+            timeout: The time after which an async call is cancelled, and has failed. A `def` call
+                cannot be, and gets as long again, or 5 minutes if that is longer.
             rate: The maximum number of calls per second in this worker.
             group_rate: The same for all workers together. It is stored with the group when the
                 worker starts. A `rate` that was set with `Client.update_group` takes precedence.
@@ -124,13 +123,10 @@ class Worker:
             start: The position of a new group; see `Client.consume`.
             credits: The maximum number of events that are buffered or being handled.
             buffer_bytes: The limit on the size of the events that are buffered from one node.
-            max_lost_threads: How many replaced threads may still hang before the worker stops with
+            max_lost_threads: How many abandoned threads may still hang before the worker stops with
                 `WorkerStuck`. The default is the concurrency plus 16.
             priority: Under the worker's own `concurrency`, a free call goes to the handler with the
                 highest priority that has an event.
-            strict_concurrency: Whether a `def` call that timed out keeps its place until it returns,
-                so that there are never more than `concurrency` calls. Its thread is not replaced.
-                In a group with a `concurrency` or `key_concurrency`, it keeps its event too.
 
         Raises:
             InvalidArgument: an argument is invalid, or the topic and group have a handler already.
@@ -184,7 +180,6 @@ class Worker:
                 group_rate=group_rate,
                 max_lost_threads=lost,
                 priority=priority,
-                strict_concurrency=strict_concurrency,
             )
             return function
 

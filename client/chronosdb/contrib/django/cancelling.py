@@ -1,4 +1,4 @@
-"""`--async-cancel`: cancels an `async def` task that is stopped, times out or is interrupted (I37).
+"""Cancels an `async def` task that is stopped, times out or is interrupted (I37).
 
 Such a task runs on an event loop of its own, below a thread of the worker. The worker cannot cancel
 a thread, so its middleware passes the cancellation on.
@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from chronosdb.client import Job
+from chronosdb.client.worker.handler_thread import interruptible
 
 _log: Final = logging.getLogger("chronosdb.worker")
 
@@ -83,7 +84,8 @@ class Canceller:
             waiting = self._event.wait_for_stop()
             self._watch = asyncio.run_coroutine_threadsafe(waiting, self._worker_loop)
             self._watch.add_done_callback(cancel_soon)
-            return await self._attempt(function)
+            with interruptible():
+                return await self._attempt(function)
         finally:
             self._task = None
             self.ignore_stops()

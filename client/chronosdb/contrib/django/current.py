@@ -13,8 +13,8 @@ RUNNING: Final = ContextVar[SyncDelivery | None]("chronosdb.django.event", defau
 def current_event() -> SyncDelivery | None:
     """Return the event of the running task, or None if `chronos_worker` is not running one.
 
-    Use its `stop_requested` and `wait_for_stop`, and leave its ack to the worker. With
-    `--async-cancel`, a stop cancels an `async def` task only if that has not called this function.
+    Use its `stop_requested` and `wait_for_stop`, and leave its ack to the worker. A stop
+    cancels an `async def` task only if that has not called this function.
     """
     if (canceller := CANCELLER.get()) is not None:
         canceller.ignore_stops()

@@ -14,7 +14,7 @@ interface Call {
   timer: NodeJS.Timeout;
   /** Whether the handler has read its signal. */
   hasSignal: boolean;
-  /** After a timeout or an interruption: how the event is settled, whatever the call returns. */
+  /** After a timeout or an interruption: how the event is settled, if the call may have given up. */
   verdict?: Verdict;
   /** What the handler has reported. */
   reported?: Verdict;
@@ -37,6 +37,8 @@ interface Host {
 const SMOOTHING = 0.2;
 /** How long the event of an aborted call stays leased, so that its retry finds it cleaned up. */
 const UNWIND_MS = 3000;
+/** The same after a timeout, unless that is longer. Nothing can stop a call that ignores it. */
+const OVERDUE_MS = 300_000;
 const INTERRUPTED: Verdict = { release: { started: true } };
 
 export class Calls {
@@ -89,7 +91,7 @@ export class Calls {
   interrupt(): void {
     for (const [lease, call] of this.#calls) {
       const reason = new ChronosError("closed", "the shutdown grace ended during the call");
-      this.#end(lease, call, INTERRUPTED, reason);
+      this.#end(lease, call, INTERRUPTED, reason, call.hasSignal ? UNWIND_MS : 0);
     }
   }
 
@@ -112,6 +114,7 @@ export class Calls {
       if (result instanceof RetryLater || result instanceof Reject) throw result;
       // A handler that has never looked at its signal has done all its work.
       const isStopped = lease.isStopping && call.hasSignal;
+      if (!call.hasSignal && !call.isSettled) delete call.verdict;
       if (!call.verdict)
         this.#host.settle(lease, call.reported ?? (isStopped ? INTERRUPTED : "ack"));
     } catch (error) {
@@ -150,24 +153,29 @@ export class Calls {
   #timeOut(lease: Lease, call: Call): void {
     this.timedOutAt = performance.now();
     const reason = `the handler exceeded its timeout of ${this.#host.timeoutMs} ms`;
-    const error = new ChronosError("timeout", `${reason}; it keeps its place until it returns`);
-    this.#end(lease, call, { nack: { reason, error_type: "TimeoutError" } }, error);
+    const error = new ChronosError(
+      "timeout",
+      `${reason}; it keeps its place and its event until it returns`,
+    );
+    const waitMs = Math.max(this.#host.timeoutMs, OVERDUE_MS);
+    this.#end(lease, call, { nack: { reason, error_type: "TimeoutError" } }, error, waitMs);
   }
 
-  /** Abort a running call, and settle its event when it has returned or has had `UNWIND_MS`. */
-  #end(lease: Lease, call: Call, verdict: Verdict, reason: ChronosError): void {
-    if (call.verdict) return;
+  /** Abort a running call, and settle its event when it has returned or has had `waitMs`. */
+  #end(lease: Lease, call: Call, verdict: Verdict, reason: ChronosError, waitMs: number): void {
+    if (call.isSettled) return;
     const { report } = this.#host;
-    call.verdict = verdict;
+    const isFirst = !call.verdict;
+    call.verdict ??= verdict;
     clearTimeout(call.timer);
-    if (call.hasSignal) {
+    if (waitMs) {
       call.timer = setTimeout(() => {
-        const problem = `the call still runs ${UNWIND_MS} ms after it was aborted`;
+        const problem = `the call still runs ${waitMs} ms after it was aborted`;
         report(reason.with({ message: `${problem}; its event is handed back` }), lease.event);
         this.#settleAborted(lease, call);
-      }, UNWIND_MS);
+      }, waitMs);
     } else this.#settleAborted(lease, call);
-    report(reason, lease.event);
+    if (isFirst) report(reason, lease.event);
     call.controller.abort(reason);
   }
 

@@ -96,13 +96,8 @@ class Command(BaseCommand):
             "--timeout",
             default="30d",
             metavar="DURATION",
-            help="Time after which a task counts as crashed, and is repeated. Default: %(default)s.",
-        )
-        add(
-            "--async-cancel",
-            action="store_true",
-            help="Cancel an async task that exceeds --grace or --timeout, or that is stopped and"
-            " has not called current_event().",
+            help="Time after which an async task is cancelled and repeated. Another gets as long"
+            " again, or 5 minutes if that is longer. Default: %(default)s.",
         )
         add(
             "--wait",
@@ -150,8 +145,7 @@ class Command(BaseCommand):
             )
             if backend.config.wait_for_databases:
                 worker.middleware(excuse_waiting)
-            if options.get("async_cancel"):
-                worker.middleware(cancel_async_tasks)
+            worker.middleware(cancel_async_tasks)
             relays = _relays(backend, options)
             relay = relaying(backend, options.get("poll", POLL_MS), options.get("http"))
             schedules = Convergence(backend)
