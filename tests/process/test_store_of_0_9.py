@@ -1,24 +1,21 @@
 """A store opens whole with what 0.9.0 can write, and its recording in `tests/released` lacks."""
 
-import subprocess
-import sys
 import time
-from contextlib import closing, contextmanager
-from textwrap import dedent, indent
+from contextlib import closing
 
-import click
 import pytest
 
 from bench.node_process import NodeProcess
 from chronosdb.client.sync import connect
 from chronosdb.wal import LevelKV
 from tests.contrib.django_site import backend, settings_of, write_site
+from tests.process.old_stores import released, run_client
 from tests.process.programs import Program
-from tests.support.releases import extract
 from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.long
 
+COMMIT = "ca23d066"
 DAY_MS = 86_400_000
 OPTIONS = ("--checkpoint-interval", "100ms")
 
@@ -31,15 +28,6 @@ def rows(node, *kinds):
     return [sum(kind in key for key in keys) for kind in kinds]
 
 
-def run_client(node, code):
-    """Run code with a client `db` in a new process, which has the node's version. Return its output."""
-    program = (
-        "import time\nfrom chronosdb.client import Event, sync\n"
-        f"with sync.connect({node.address!r}) as db:\n{indent(dedent(code), ' ')}"
-    )
-    return subprocess.check_output([sys.executable, "-P", "-c", program], text=True, timeout=60)
-
-
 def write_until(node, kinds, expected):
     """Let the node write checkpoints until its views have so many rows. Leave it stopped."""
     for _ in range(10):
@@ -48,18 +36,6 @@ def write_until(node, kinds, expected):
             return
         node.start()
     pytest.fail(f"the views have {rows(node, *kinds)} rows of {kinds}")
-
-
-@contextmanager
-def released(tmp_path):
-    """Let the processes that start during a block run 0.9.0."""
-    try:
-        _, variable = extract("ca23d066", tmp_path / "source")
-    except click.ClickException as error:
-        pytest.skip(error.message)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(*variable.split("=", 1))
-        yield
 
 
 def test_a_dead_letter_of_django_can_be_retried(tmp_path):
@@ -71,7 +47,7 @@ def test_a_dead_letter_of_django_can_be_retried(tmp_path):
             assert one.process.wait(60) == 0, one.output
             return one.output
 
-    with released(tmp_path), NodeProcess(tmp_path) as node:
+    with released(COMMIT, tmp_path), NodeProcess(tmp_path) as node:
         write_site(tmp_path, settings_of(backend(node.address, "shop", dead_letters=True), {}))
         shell("read.enqueue('text')")
         with manage("chronos_worker"):
@@ -90,7 +66,7 @@ def test_a_dead_letter_of_django_can_be_retried(tmp_path):
 
 def test_old_unfinished_events_and_pruned_timers_survive(tmp_path):
     times = [time.time_ns() // 1_000_000 + day * DAY_MS for day in range(1, 301)]
-    with released(tmp_path), NodeProcess(tmp_path, OPTIONS) as node:
+    with released(COMMIT, tmp_path), NodeProcess(tmp_path, OPTIONS) as node:
         filling = f"""
             db.create_topic("jobs", dedup_window_ms=1000)
             db.create_group("jobs", "idle")

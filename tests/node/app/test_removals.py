@@ -38,6 +38,7 @@ CHORES = {
     "erasure": "erasing/remover.py",
     "relays": "broker/relay.py",
     "dead letters": "broker/dead_letters.py",
+    "backfill": "fired/backfill.py",
     "backups": "backup/exporter.py",
     "status": "health/pinned_logs.py",
     "statistics": "monitoring/stats.py",
@@ -88,7 +89,8 @@ async def move(db):
     await db.cluster.drain((await db.cluster.topic("brief"))[0].leader)
 
 
-async def keep_busy(db, node, chore):
+async def keep_busy(db, machines, chore):
+    node = machines[0]
     await make_work(db, "brief", "t", **({"replication": 2} if hasattr(node, "name") else {}))
     if chore == "relays":  # One transaction has too few pauses.
         async with (
@@ -97,6 +99,15 @@ async def keep_busy(db, node, chore):
         ):
             tx.publish("t", b"effect")
         await db.delete_group("brief", "h")
+    if chore == "backfill":
+        await db.publish("brief", b"")
+        async with db.consume("brief", group="h", mode="shared") as events:
+            await (await anext(events)).dead_letter("as planned")
+        await trio.sleep(0.1)
+        for backend in (one.node.service._backend for one in machines):
+            for leader in backend.broker.open_partitions():
+                leader.outcomes.is_backfilled = False
+                backend.backfill.led(leader)
     if chore == "packing":
         await db.update_topic("brief", retention="1d")
         await split(db)
@@ -140,7 +151,7 @@ async def test_a_chore_outlives_its_partition(
         async with nodes.library(timeout_s=60) as db, trio.open_nursery() as nursery:
             await db.create_topic("t", replication=min(2, len(machines)))
             halt = Halt(monkeypatch, CHORES[chore], nth)
-            nursery.start_soon(until_it_fails, keep_busy, db, machines[0], chore)
+            nursery.start_soon(until_it_fails, keep_busy, db, machines, chore)
             with trio.fail_after(60):
                 await halt.reached.wait()
                 while True:

@@ -15,6 +15,7 @@ from chronosdb.node.api.webhooks.admin import WebhookAdmin
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
+from chronosdb.node.fired.backfill import Backfill
 from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.fired.erasure import Eraser
 from chronosdb.node.fired.reports import Reports
@@ -69,6 +70,7 @@ class Backend:
     placer: Placer
     key_places: KeyPlaces
     letters: DeadLetters
+    backfill: Backfill
     stories: Stories
     reports: Reports
     running: RunningJobs

@@ -100,6 +100,7 @@ class Service:
                 nursery.start_soon(self._backend.schedule_owners.run)
             nursery.start_soon(self._backend.lease_watcher.run)
             nursery.start_soon(self._backend.running.run)
+            nursery.start_soon(self._backend.backfill.run)
             nursery.start_soon(self._backend.waits.run)
             await self._backend.pull_server.run()
 

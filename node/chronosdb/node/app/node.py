@@ -43,6 +43,7 @@ from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.kafka_groups_file import KafkaGroupsFile
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
+from chronosdb.node.fired.backfill import Backfill
 from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.fired.erasure import Eraser
 from chronosdb.node.fired.reports import Reports
@@ -577,7 +578,8 @@ class Node:
             kafka_transactions=KafkaTransactions(env, broker, locator, placer, offsets),
             placer=placer,
             key_places=KeyPlaces(broker, fanout),
-            letters=DeadLetters(broker, consumers, metadata),
+            letters=(letters := DeadLetters(broker, consumers, metadata)),
+            backfill=Backfill(broker, metadata, letters),
             stories=stories,
             reports=Reports(broker, consumers, running),
             running=running,
@@ -660,12 +662,14 @@ def _install_hooks(
         enforcer.led(partition)
         loans.led(partition)
         backend.running.led(partition)
+        backend.backfill.led(partition)
         backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:
         lineage.deposed(partition)
         settings.remove(partition)
         enforcer.deposed(partition)
+        backend.backfill.deposed(partition)
         backend.consumers.deposed(partition)
 
     hooks = backend.broker.hooks

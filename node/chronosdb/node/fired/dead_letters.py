@@ -120,7 +120,7 @@ class DeadLetters:
         while self._has_level and (left := runs.overlaps(start, leader.end_position)):
             page = await read_page(leader, left[0][0], min(MAX_PAGE_ROWS, left[-1][1] - left[0][0]))
             letters = [one for one in Selection().of(page) if one.position in runs]
-            await self._resolve(leader, letters, action)
+            await self.resolve(leader, letters, action)
             start = page.next or leader.end_position
         await self._mark(leader, runs, _SETTLE_REASONS[request.outcome])
         return m.Done(NO_REQUEST)
@@ -159,9 +159,11 @@ class DeadLetters:
         await settle(())  # Creates the redrive group, whose start time is part of each copy's id.
         leader = self._broker.partition(name, index)
         letters, start = await _gather(leader, request, start, stop)
-        unfit = await self._resolve(leader, letters, "rerun")
+        if not leader.outcomes.is_backfilled:
+            letters = await self.unlist_repeated(leader, letters)
+        unfit = await self.resolve(leader, letters, "rerun")
         copied = await self._copy(leader, unfit)
-        await self._resolve(leader, copied, "redriven")
+        await self.resolve(leader, copied, "redriven")
         skipped = {one.position for one in unfit} - {one.position for one in copied}
         await settle(RunSet((at, at + 1) for one in letters if (at := one.position) not in skipped))
         remaining = [(index, start, stop)] if start < stop else []
@@ -169,11 +171,18 @@ class DeadLetters:
             NO_REQUEST, len(letters) - len(skipped), len(skipped), remaining
         )
 
+    async def unlist_repeated(self, leader: Partition, letters: Sequence[Letter]) -> list[Letter]:
+        """Mark the letters of the jobs that 0.12.0 has repeated, and return the others."""
+        others = await self.resolve(leader, letters, "repeated")
+        if repeated := {one.position for one in letters} - {one.position for one in others}:
+            await self._mark(leader, RunSet((at, at + 1) for at in repeated), SettleReason.ACKED)
+        return others
+
     @property
     def _has_level(self) -> bool:
         return self._broker.feature_level >= ResolveJobs.level
 
-    async def _resolve(
+    async def resolve(
         self, leader: Partition, letters: Sequence[Letter], action: ResolveAction
     ) -> list[Letter]:
         """Have the jobs of some letters changed, and return the letters whose jobs are unfit."""

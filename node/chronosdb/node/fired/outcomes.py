@@ -128,11 +128,15 @@ def status_of(
 def deciding_mark(marks: Sequence[Mark]) -> Mark | None:
     """Return the note that gives a settled job its status.
 
-    It belongs to the latest attempt. Within that, the worker's own word on the job's end counts most.
-    No note follows an ending, except in the logs of versions before 0.13.0.
+    It is a resolution, or belongs to the latest attempt. Within that, the worker's own word on the job's
+    end counts most. No other note follows an ending, except in the logs of versions before 0.13.0.
     """
     notes = [mark for mark in since_rerun(marks) if mark.outcome]
-    return max(notes, key=lambda one: (one.noted[0], one.outcome in ENDINGS, one.lsn), default=None)
+    return max(notes, key=_rank, default=None)
+
+
+def _rank(note: Mark) -> tuple[bool, int, bool, int]:
+    return note.is_resolution, note.noted[0], note.outcome in ENDINGS, note.lsn
 
 
 class MarkReader:

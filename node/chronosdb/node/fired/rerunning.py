@@ -10,7 +10,7 @@ from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views import failed_jobs
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.task_messages import FailedJob, RerunJob, ResolveJobs
+from chronosdb.node.peers.task_messages import FailedJob, RerunJob, ResolveAction, ResolveJobs
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
@@ -58,8 +58,9 @@ class Rerunner(NamedTuple):
         if self.broker.feature_level >= ResolveJobs.level:
             attempts = (await find()).attempts if letter_id else 0
             job = FailedJob(event.offset, original.message_id, outcome.group, letter_id, attempts)
-            change = ResolveJobs(request.topic, request.partition, "rerun", [job])
-            [resolution] = (await self.broker.router.call(change)).resolutions
+            if await self._resolve(request, "repeated", job) != "unfit":
+                return False
+            resolution = await self._resolve(request, "rerun", job)
         if not letter_id:
             is_copied = resolution == "unfit" and await self._copy(request, event, outcome)
             return is_copied or resolution == "done"
@@ -69,6 +70,10 @@ class Rerunner(NamedTuple):
         ids = [letter_id.decode()]
         retried = await self.letters.retry(request.topic, ids, outcome.group, None, ranges)
         return resolution == "done" or (resolution == "unfit" and retried.retried > 0)
+
+    async def _resolve(self, request: RerunJob, action: ResolveAction, job: FailedJob) -> str:
+        change = ResolveJobs(request.topic, request.partition, action, [job])
+        return (await self.broker.router.call(change)).resolutions[0]
 
     async def _copy(self, request: RerunJob, event: m.GetReply, outcome: m.GroupOutcome) -> bool:
         """Publish a targeted event in place of a job, and tell whether that is new."""

@@ -17,6 +17,7 @@ import trio
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
 from chronosdb.node.fired.locating import readable
+from chronosdb.node.fired.old_reruns import Original, find_repeated
 from chronosdb.node.fired.outcomes import (
     MarkReader,
     ended_state,
@@ -67,7 +68,7 @@ class _Placed(NamedTuple):
     row: int
     job: FailedJob
     position: int
-    key: bytes | None
+    event: Original
 
 
 async def resolve_jobs(
@@ -80,6 +81,10 @@ async def resolve_jobs(
         for one in await _place(leader, request.jobs)
         if modes.get(one.job.group, KAFKA_MODE) != KAFKA_MODE
     ]
+    if request.action == "repeated":
+        events = {one.job.offset: one.event for one in placed}
+        repeated = await find_repeated(broker.router, leader, events)
+        placed = [one for one in placed if one.job.offset in repeated]
     for name in {one.job.group for one in placed} & leader.groups.keys():
         if leader.deliveries.opened_group(name) is None:  # Only an open group settles letters.
             consumers.open_group(leader, name, modes[name])
@@ -97,24 +102,26 @@ async def resolve_jobs(
 
 
 async def _place(leader: Partition, jobs: Sequence[FailedJob]) -> list[_Placed]:
-    """Find the positions and keys of those jobs that are stored under their ids."""
+    """Find the positions and events of those jobs that are stored under their ids."""
     offsets = [
         offset
         for offset in await readable(leader, (job.offset for job in jobs))
         if event_state(leader.timers, offset) is EventState.FIRED
     ]
-    events: dict[int, tuple[bytes, bytes | None]] = {}
+    events: dict[int, Original] = {}
 
     def note(first: int, page: Page) -> None:
         for row, offset in enumerate(offsets[first : first + page.batch.count]):
-            events[offset] = as_published(page.batch, row)[1].message_id, page.batch.key(row)
+            name = as_published(page.batch, row)[1].message_id
+            published_ms = leader.times.to_clock(page.published_at(row))
+            events[offset] = Original(name, page.batch.key(row), published_ms)
 
     await leader.events.bulk.visit(np.array(offsets, np.int64), note)
     firings = await leader.firings(offsets)
     placed = [
-        _Placed(row, job, firings[job.offset].position, events[job.offset][1])
+        _Placed(row, job, firings[job.offset].position, events[job.offset])
         for row, job in enumerate(jobs)
-        if job.offset in firings and events[job.offset][0] == job.message_id
+        if job.offset in firings and events[job.offset].message_id == job.message_id
     ]
     return sorted(placed, key=lambda one: one.position)
 
@@ -174,7 +181,8 @@ class _Change:
             ]
             return records.rerun(name, rows, now_ms, epoch)
         runs = pack_runs(RunSet((at, at + 1) for at, _ in chosen))
-        note = FailureNote(name, runs, 0, "", False, None, None, self._action)
+        word = "purged" if self._action == "purged" else "redriven"
+        note = FailureNote(name, runs, 0, "", False, None, None, word)
         return records.failure(note, now_ms, epoch)
 
     def _resolution(self, one: _Placed, marks: Sequence[Mark]) -> Resolution:
@@ -183,6 +191,8 @@ class _Change:
         first = max(leader.first_position, leader.events.compacted_end)
         if name not in leader.groups or one.position < first:
             return "unfit"
+        if self._action == "repeated" and any(mark.is_rerun for mark in marks):
+            return "unfit"  # It has run again since its repeat.
         letter_id = one.job.letter_id
         is_behind = is_left_behind(leader, name, one.position, marks)
         if letter_id and letter_id != letter_of(leader, name, one.position, marks):
@@ -209,7 +219,7 @@ class _Change:
             return "passed"
         has_failed = status_of(leader, name, one.position, state, marks) in failed_jobs.STATUSES
         if self._action != "rerun":
-            return "done" if has_failed and state == "dead" else "passed"
+            return "done" if has_failed and (state == "dead" or not one.job.letter_id) else "passed"
         if not (has_failed or state == "dead"):
             return "passed"
         is_fit = self._has_room(name) and (one.job.letter_id or state != "dead")
@@ -234,6 +244,6 @@ class _Change:
             if (queue := leader.deliveries.queue(name)) is not None:
                 retries = leader.groups[name].retries
                 for position, (one, _) in chosen.items():
-                    queue.rerun(position, retries[position], one.key)
+                    queue.rerun(position, retries[position], one.event.key)
                 leader.deliveries.wake()
         outcome(error)

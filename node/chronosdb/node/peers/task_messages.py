@@ -65,7 +65,8 @@ class FailedJob(Struct, frozen=True, array_like=True):
 #: "passed" if a job has had such a change already, or has not failed after all. "unfit" if it is
 #: gone, or cannot be changed in its place.
 Resolution: TypeAlias = Literal["done", "passed", "unfit"]
-ResolveAction: TypeAlias = Literal["rerun", "purged", "redriven"]
+#: "repeated" is "redriven" for the jobs that 0.12.0 has run again over HTTP. The others are "unfit".
+ResolveAction: TypeAlias = Literal["rerun", "purged", "redriven", "repeated"]
 
 
 class JobsResolved(Message, frozen=True, array_like=True, tag=931):

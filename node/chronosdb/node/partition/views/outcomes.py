@@ -34,8 +34,8 @@ FAILURES_KEPT: Final = 10
 BLOCK: Final = 64
 
 _HEAD: Final = b"head"
-#: The `FailedJobs`; the checkpoint that they belong to, and `copied_end`. Versions before 0.13.0
-#: update neither row.
+#: The `FailedJobs`; the checkpoint that they belong to, `copied_end` and `is_backfilled`. Versions
+#: before 0.13.0 update neither row.
 _FAILED: Final = b"failed"
 _FAILED_LSN: Final = b"failed:lsn"
 _ROWS: Final = b"row:"
@@ -49,7 +49,7 @@ _TAG_AT: Final = len(_ROWS) + _KEY.size - 1
 _VALUE: Final = struct.Struct("<qq")
 #: A stop's row goes on with the log time of its request, and then the name of its user.
 _STOP: Final = struct.Struct("<q")
-_LSN: Final = struct.Struct("<qq")
+_LSN: Final = struct.Struct("<qq?")
 #: The row of a note goes on with its attempt and its log time, except in old checkpoints.
 _NOTE: Final = struct.Struct("<Hq")
 #: A rerun, whose row goes on as a note's does, with the attempt and the due time of its first retry.
@@ -131,7 +131,7 @@ class Mark(NamedTuple):
 
     @property
     def is_resolution(self) -> bool:
-        """Whether this says that the job's dead letter was purged or redriven."""
+        """Whether this says that the job's dead letter was purged, or that another event runs it."""
         return self.tag in {_PURGED_TAG, _REDRIVEN_TAG}
 
     @property
@@ -200,6 +200,8 @@ class Outcomes(View):
         self.failed = FailedJobs()
         #: No job from this position on has a copy; see `stored/targeted.py`.
         self.copied_end = 0
+        #: Whether this replica has done the work of `fired/backfill.py`.
+        self.is_backfilled = False
         self._is_head_changed = False
         #: Rows by block: applied since the last checkpoint began, and being written by that one.
         self._fresh: dict[int, dict[bytes, bytes]] = {}
@@ -219,7 +221,8 @@ class Outcomes(View):
                 self._resets[name] = Resets(starts, RunSet(records.unpack_runs(skipped)))
             for name, runner, runs in head.early:
                 self.early.add(name, runner, records.unpack_runs(runs))
-        known_lsn, self.copied_end = _LSN.unpack(self._store.get(_FAILED_LSN) or _LSN.pack(-1, 0))
+        known = self._store.get(_FAILED_LSN) or _LSN.pack(-1, 0, False)
+        known_lsn, self.copied_end, self.is_backfilled = _LSN.unpack(known)
         if known_lsn == lsn:
             self.failed = FailedJobs(self._store.get(_FAILED))
         else:
@@ -438,7 +441,7 @@ class Outcomes(View):
         self.failed.drop_before(first)
         if self.failed.is_changed:
             parts.append({_FAILED: self.failed.to_bytes()})
-        parts.append({_FAILED_LSN: _LSN.pack(cut.lsn, self.copied_end)})
+        parts.append({_FAILED_LSN: _LSN.pack(cut.lsn, self.copied_end, self.is_backfilled)})
         trimmed, self._trimmed = self._trimmed, first
         prefixes = (_ROWS, _ATTEMPT_ROWS, _JOB_ROWS) if first > trimmed else ()
         stale = [(prefix, _row_key(first, prefix)) for prefix in prefixes]
