@@ -5,6 +5,7 @@ import trio
 
 from chronosdb.client import Event
 from chronosdb.node.partition.views import old_events
+from tests.node.fired.letters import publish, read
 from tests.support.http_api import Api
 
 WINDOW_S = 4
@@ -184,3 +185,57 @@ async def test_it_is_found_after_a_split_and_a_failover(nodes):
         for name in "abcd":
             assert (await db.cancel("t", name, retries=True)).outcome == "partly_cancelled"
         assert await retrying(db) == []
+
+
+async def pass_time(db, seconds):
+    """Let the window move, with commits that fire nothing."""
+    for _ in range(seconds):
+        await trio.sleep(1)
+        await db.publish("t", b"", after="100d")
+
+
+async def test_it_is_found_as_soon_as_it_has_ended(db):
+    await db.update_topic("t", dedup_window_ms=1000 * WINDOW_S)
+    await db.create_group("t", "g", mode="shared")
+    await db.publish("t", b"", message_id="job")
+    await pass_time(db, 2 * WINDOW_S)  # Too short for a checkpoint.
+    await read(db, "g", for_s=0.1)
+    assert (await db.story("t", "job")).status == "succeeded"
+    await pass_time(db, 2 * WINDOW_S)
+    assert await db.story("t", "job") is None
+
+
+async def test_it_is_found_if_it_ends_before_its_backlog_is_indexed(node, db, monkeypatch):
+    monkeypatch.setattr(old_events, "_STEP", 1)
+    await db.update_topic("t", dedup_window_ms=60_000)
+    await db.create_group("t", "g", mode="shared")
+    names = await publish(db, 20)
+    await pass_time(db, 1)
+    await node.restart()
+    await age(node, db)
+    await read(db, "g", for_s=0.1)
+    assert entries(node) < 20
+    assert all(await db.get_many("t", [(name, None) for name in names]))
+
+
+async def test_it_is_found_if_it_ends_soon_after_a_rerun(node, db):
+    await db.update_topic("t", dedup_window_ms=1000 * WINDOW_S, max_attempts=1)
+    [name] = await publish(db, 1)
+    await read(db, "g", fail=True)
+    await age(node, db)
+    await db.dlq.retry("t")
+    await read(db, "g", for_s=0.1)
+    assert (await db.story("t", name)).status == "succeeded"
+
+
+async def test_it_is_found_while_it_runs_after_an_early_ack(node, db):
+    await db.update_topic("t", dedup_window_ms=1000 * WINDOW_S)
+    await db.publish("t", b"", message_id="job")
+    async with db.consume("t", group="g", mode="shared") as events:
+        event = await anext(events)
+        event.ack_early()
+        await pass_time(db, 45)
+        assert (await db.story("t", "job")).status == "running"
+        event.report("succeeded", result=1)
+        await trio.sleep(0.5)
+    assert (await db.story("t", "job")).of("g").result == 1

@@ -736,7 +736,7 @@ class Partition:
 
     def _with_earlier(self, ids: Sequence[bytes], recent: Sequence[int | None]) -> list[int | None]:
         unknown = [ids[i] for i, at in enumerate(recent) if at is None]
-        lately = self._state.dedup.find_lingering(unknown)
+        lately = self._state.find_lingering(unknown)
         return self._with_old(ids, list(map(lately.get, ids, recent)) if lately else recent)
 
     def _with_old(

@@ -187,7 +187,8 @@ class DedupIndex(View):
         catalog.highest_id = max(catalog.highest_id, self._highest_unsaved)
         spans: list[tuple[bytes, bytes]] = []
         self._passed_spans = []
-        lingering_lsn = min(cut.window_lsn, self.lingering.window_lsn)
+        # An old event that has no entry yet may end before it gets one.
+        lingering_lsn = 0 if cut.keeps_ids else min(cut.window_lsn, self.lingering.window_lsn)
         for prefix, (rows, passed) in (
             (_ENDINGS, self.endings.begin_checkpoint(cut.window_lsn)),
             (_LINGERING, self.lingering.begin_checkpoint(lingering_lsn)),

@@ -37,6 +37,10 @@ class EarlyAcks(dict[str, dict[Runner, RunSet]]):
         runners = self.get(group, {})
         return next((one for one, positions in runners.items() if position in positions), None)
 
+    def lowest(self) -> list[int]:
+        """Return the first position of each runner."""
+        return [next(iter(own))[0] for runners in self.values() for own in runners.values()]
+
     def runs(self, group: str, runner: Runner, position: int) -> bool:
         """Tell whether `runner` runs a job."""
         return position in self.get(group, {}).get(runner, ())

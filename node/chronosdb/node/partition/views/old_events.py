@@ -10,7 +10,7 @@ made unfinished again. While all groups keep up, nothing is read or stored.
 """
 
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from math import inf
@@ -26,6 +26,7 @@ from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.groups import Groups
+from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.recent_ends import RecentEnds
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.sched import PendingSet, RunSet
@@ -63,6 +64,8 @@ class OldEvents(View):
         index: EventIndex,
         carried: CarryIndex,
         ends: RecentEnds,
+        *,
+        outcomes: Outcomes,
     ) -> None:
         self._store = store
         self._entries = store.namespaced(_ENTRIES)
@@ -72,14 +75,16 @@ class OldEvents(View):
         #: Asks for a checkpoint.
         self.on_unsaved: Callable[[], None] = lambda: None
         self._ends = ends
+        self._outcomes = outcomes
         #: Where the dedup window has last begun. A follower, or a node that has just started, lags.
         self.window_lsn = 0
         self.clear()
 
     @property
     def ended_from(self) -> int | None:
-        """The position from which on events may have ended inside the window, and so are found."""
-        return min(self._ends.since(self.window_lsn).values(), default=None)
+        """The position from which on settled jobs may run on, or have ended inside the window."""
+        ended = self._ends.since(self.window_lsn).values()
+        return min((*ended, *self._outcomes.early.lowest()), default=None)
 
     def clear(self) -> None:
         #: The positions whose entries are stored, and those that the next checkpoint adds.
@@ -91,6 +96,10 @@ class OldEvents(View):
         #: Those that the running checkpoint stores, and then frees.
         self._dropped = PendingSet()
         self._dropped_bytes = 0
+        #: The jobs that were run again. Their ids may be forgotten, so they need entries even if they
+        #: have ended since. And those that the running checkpoint covers.
+        self._reruns = PendingSet()
+        self._covered_reruns = PendingSet()
         #: By a group's name and incarnation: the position below which it needs no further entry.
         self._complete: dict[tuple[str, int], int] = {}
         #: While the entries of finished events are being deleted: the next one to look at.
@@ -104,9 +113,10 @@ class OldEvents(View):
             saved, self._sweep_from = _decode_state(raw)
             self._saved = PendingSet.from_bytes(saved)
 
-    def forget_progress(self) -> None:
-        """Look at all unfinished events again, because a finished one has joined them."""
+    def note_reruns(self, positions: Iterable[int]) -> None:
+        """Look at all unfinished events again, because some finished ones have joined them."""
         self._complete = {}
+        self._reruns.add_many(np.fromiter(positions, np.int64))
 
     @property
     def has_work(self) -> bool:
@@ -117,7 +127,9 @@ class OldEvents(View):
         """Tell without a read whether an unfinished event may have fired before `lsn`."""
         log = self._index.log
         lows = (group.cursor.low for group in self._groups.values())
-        return lsn > log.start_lsn and any(low < log.next_position for low in lows)
+        return lsn > log.start_lsn and (
+            bool(self._reruns) or any(low < log.next_position for low in lows)
+        )
 
     def position_at(self, lsn: int) -> int:
         """Return the position of the first event that fired from `lsn` on. Does blocking I/O."""
@@ -209,6 +221,7 @@ class OldEvents(View):
         self._seen_position = self._index.log.next_position
         self._dropped = self._recent_positions.copy()
         self._dropped_bytes = len(self._recent)
+        self._covered_reruns = self._reruns.copy()
         if self._sweep_from is None and (last := self._saved.max()) is not None:
             cursors = [group.cursor for group in self._groups.values()]
             first = self._first_position()
@@ -229,6 +242,7 @@ class OldEvents(View):
         self._saved.add_all(self._planned)
         self._saved.add_all(self._dropped)
         self._planned = PendingSet()
+        self._reruns.discard_all(self._saved if self.is_behind else self._covered_reruns)
         self._recent_positions.discard_all(self._dropped)
         # Lookups can read further events during a checkpoint, and those are kept until the next.
         self._recent = self._recent[self._dropped_bytes :]
@@ -274,6 +288,10 @@ class OldEvents(View):
             if start:
                 complete[key] = start
         self._complete = complete
+        if self._reruns:
+            lacking.append(self._reruns.between(min(self._first_position(), stop), stop))
+            lacking[-1].discard_all(self._saved)
+            lacking[-1].discard_all(known)
         chosen = PendingSet()
         for positions in sorted(lacking, key=len):
             positions.discard_all(chosen)

@@ -344,7 +344,7 @@ class PartitionState:
                 reruns = records.read_retries(record)
                 self.groups.rerun(reruns)
                 self.outcomes.rerun(reruns, record.lsn, self.trimmed_position)
-                self.old.forget_progress()
+                self.old.note_reruns(position for position, *_ in reruns.rows)
             case Kind.ROSTER:
                 self.groups.change_roster(records.read_roster(record))
             case Kind.LOANS:
@@ -506,7 +506,9 @@ class PartitionState:
         return self.old.has_work or self.timers.index.has_work
 
     def _old_events(self, rows: KeyValue) -> OldEvents:
-        return OldEvents(rows, self.groups, self.index, self.carried, self.ends)
+        return OldEvents(
+            rows, self.groups, self.index, self.carried, self.ends, outcomes=self.outcomes
+        )
 
     def drop_old_outboxes(self) -> None:
         """Compact the outbox's rows, so that relayed effects leave the files. Blocking I/O."""
@@ -572,13 +574,20 @@ class PartitionState:
             except OutOfRange, CorruptRecord:
                 self.ends.oldest = held, self._log.start_lsn
 
-        # As in `window_at`, a further attempt takes what the first has read.
+        # As in `window_at`, a further attempt reads nothing, even if an older job has ended since.
         if (reads := CURRENT.reads) is None and self.ends.oldest[0] != held:
             read()
         elif reads is not None and self.ends.oldest[0] != held and not reads.get(self.ends):
             reads[self.ends] = True
             self._watch.read(read)
-        return min(window_lsn, self.ends.oldest[1])
+        position, lsn = self.ends.oldest
+        return min(window_lsn, lsn if position <= held else self._log.start_lsn)
+
+    def find_lingering(self, ids: Sequence[bytes]) -> dict[bytes, int]:
+        """Do as `DedupIndex.find_lingering`, also for the ends since the window has last moved."""
+        if ids:
+            self.dedup.lingering.slide(self.known_from(self.old.window_lsn))
+        return self.dedup.find_lingering(ids)
 
     def slide_window(self, clock_ms: int, window_ms: int) -> None:
         """Move the dedup window so that it ends at `clock_ms`.
