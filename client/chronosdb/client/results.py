@@ -93,12 +93,12 @@ class Story:
 
     event: StoredEvent
     #: The event's index in its partition's delivery order, and when it fired, in epoch ms. Both are
-    #: None until it fires.
+    #: None until it fires, and once compaction has passed over it.
     position: int | None
     fired_ts: int | None
     #: Whether it was withdrawn from all groups, including those that are created later.
     withdrawn: bool
-    #: Sorted by group name. Empty unless the event has fired.
+    #: Sorted by group name. Empty unless the event has a `position`.
     groups: list[m.GroupOutcome]
 
     @property

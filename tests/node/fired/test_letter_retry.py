@@ -95,7 +95,7 @@ async def test_an_interrupted_retry_delivers_once(clock, monkeypatch):
     async def fail_once(self, leader, runs, reason):
         if runs and not next(calls):
             raise Overloaded("interrupted after the copies were stored")
-        await settle(self, leader, runs, reason)
+        return await settle(self, leader, runs, reason)
 
     monkeypatch.setattr(DeadLetters, "_mark", fail_once)
     async with topic_broker(clock, topic=ONCE) as (node, _), node.library() as db:

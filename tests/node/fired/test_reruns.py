@@ -175,6 +175,31 @@ async def test_a_job_goes_on_after_a_reset_beyond_it(node, db, via, how):
     assert (await db.story("t", name)).status == "succeeded"
 
 
+async def test_a_rerun_after_a_reset_takes_only_its_own_letter_off_the_list(node, db):
+    for _ in range(2):
+        await db.publish("t", b"", message_id="a", replace=True)
+        await read(db, "g", fail=True)
+    await read(db, "h", fail=True)
+    await db.reset_group("t", "g", to="latest")
+    await Api(node).post("/topics/t/rerun", message_id="a", partition=0, offset=0, group="g")
+    letters = [(one.group, one.offset) async for one in db.dlq.list("t")]
+    assert letters == [("g", 1), ("h", 0), ("h", 1)]
+    assert [one.offset for one in await read(db, "g")] == [0]
+
+
+async def test_concurrent_retries_count_each_letter_once(db):
+    async def retry():
+        counts.append(await db.dlq.retry("t"))
+
+    counts = []
+    await publish(db, 5)
+    await read(db, "g", fail=True)
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(retry)
+    assert sum(counts) == 5
+
+
 async def test_a_job_that_a_reset_has_skipped_is_not_run_again(node, db):
     [name] = await publish(db, 1)
     await db.create_group("t", "g", mode="shared")

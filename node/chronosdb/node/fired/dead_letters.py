@@ -48,6 +48,7 @@ from chronosdb.wire.letters import SUFFIX, Letter, Selection, dead_letter_topic
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages import REDRIVE_GROUP
 from chronosdb.wire.messages.dead_letters import LetterRange
+from chronosdb.wire.text import text_id
 
 logger = logging.getLogger(__name__)
 
@@ -112,6 +113,23 @@ class DeadLetters:
             ranges += (await self._router.call(RetryLetters(name, index))).remaining
         return ranges
 
+    async def search(self, topic: str, job: FailedJob) -> list[tuple[int, int]]:
+        """Return the partition and position of each listed letter of a job. This reads all letters."""
+        name = dead_letter_topic(topic)
+        wanted = Selection(frozenset({text_id(job.message_id)}), job.group)
+        places: list[tuple[int, int]] = []
+        for index, first, stop in await self._open_ranges(name):
+            start = first
+            while start < stop:
+                request = m.ListDeadLetters(NO_REQUEST, name, index, start, _LETTERS_MAX)
+                page = await self._router.call(request)
+                letters = filter(_has_job, wanted.of(page))
+                places += (
+                    (index, one.position) for one in letters if _job_of(one).offset == job.offset
+                )
+                start = page.next or stop
+        return places
+
     async def settle(self, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
         """Record that letters were redriven or purged, so that they are no longer listed."""
         runs = RunSet(decode_runs(request.runs))
@@ -127,8 +145,8 @@ class DeadLetters:
 
     async def _mark(
         self, leader: Partition, runs: Collection[Run] | RunSet, reason: SettleReason
-    ) -> None:
-        """Durably mark letters as handled.
+    ) -> int:
+        """Durably mark letters as handled, and count those that no other request has marked.
 
         Raises:
             NotLeader: another node has become the leader.
@@ -141,10 +159,11 @@ class DeadLetters:
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
             reply = Future[ChronosError | None]()
             found = self._broker.partition(topic, index)
-            found.deliveries.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
+            count = found.deliveries.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
         if (error := await reply.get()) is not None:
             raise error
         found.deliveries.spare_hook(runs)
+        return count
 
     async def _retry_page(self, leader: Partition, request: RetryLetters) -> m.DeadLettersRetried:
         """Retry the matching letters in one page of a partition."""
@@ -165,11 +184,10 @@ class DeadLetters:
         copied = await self._copy(leader, unfit)
         await self.resolve(leader, copied, "redriven")
         skipped = {one.position for one in unfit} - {one.position for one in copied}
-        await settle(RunSet((at, at + 1) for one in letters if (at := one.position) not in skipped))
+        handled = (one.position for one in letters if one.position not in skipped)
+        retried = await settle(RunSet((at, at + 1) for at in handled))
         remaining = [(index, start, stop)] if start < stop else []
-        return m.DeadLettersRetried(
-            NO_REQUEST, len(letters) - len(skipped), len(skipped), remaining
-        )
+        return m.DeadLettersRetried(NO_REQUEST, retried, len(skipped), remaining)
 
     async def unlist_repeated(self, leader: Partition, letters: Sequence[Letter]) -> list[Letter]:
         """Mark the letters of the jobs that 0.12.0 has repeated, and return the others."""

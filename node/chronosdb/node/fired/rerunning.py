@@ -7,6 +7,7 @@ from typing import NamedTuple
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.fired.stories import Stories
+from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views import failed_jobs
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
@@ -15,7 +16,7 @@ from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
 from chronosdb.wire.errors import Conflict, NotFound
-from chronosdb.wire.letters import FailureInfo, with_failure_info
+from chronosdb.wire.letters import SUFFIX, FailureInfo, with_failure_info
 from chronosdb.wire.text import quoted, text_id
 
 
@@ -54,15 +55,18 @@ class Rerunner(NamedTuple):
         if outcome.letter_state not in {None, "listed"}:
             return False
         find = partial(self.stories.letter, request.topic, letter_id, original.key or None)
+        attempts = (await find()).attempts if letter_id else 0
+        job = FailedJob(event.offset, original.message_id, outcome.group, letter_id, attempts)
+        # A reset has made the id of its letter unknowable. A later search could find a new one.
+        former = await self.letters.search(request.topic, job) if outcome.state == "skipped" else []
         resolution = "unfit"
         if self.broker.feature_level >= ResolveJobs.level:
-            attempts = (await find()).attempts if letter_id else 0
-            job = FailedJob(event.offset, original.message_id, outcome.group, letter_id, attempts)
             if await self._resolve(request, "repeated", job) != "unfit":
                 return False
             resolution = await self._resolve(request, "rerun", job)
         if not letter_id:
             is_copied = resolution == "unfit" and await self._copy(request, event, outcome)
+            await self._unlist(request.topic, former)
             return is_copied or resolution == "done"
         # For a job that runs again already, this only takes the letter off the list.
         letter = await find()
@@ -70,6 +74,14 @@ class Rerunner(NamedTuple):
         ids = [letter_id.decode()]
         retried = await self.letters.retry(request.topic, ids, outcome.group, None, ranges)
         return resolution == "done" or (resolution == "unfit" and retried.retried > 0)
+
+    async def _unlist(self, topic: str, places: list[tuple[int, int]]) -> None:
+        for partition, position in places:
+            runs = memoryview(encode_runs([(position, position + 1)]))
+            address = topic + SUFFIX, partition
+            await self.broker.router.call(
+                m.SettleDeadLetters(NO_REQUEST, *address, runs, "redriven")
+            )
 
     async def _resolve(self, request: RerunJob, action: ResolveAction, job: FailedJob) -> str:
         change = ResolveJobs(request.topic, request.partition, action, [job])
