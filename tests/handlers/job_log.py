@@ -32,7 +32,7 @@ class Start:
     end_s: float = inf
     #: What it has returned. No two calls return the same.
     result: str | None = None
-    #: Whether its transaction publishes an event, which a full disk refuses like any other.
+    #: Whether its transaction publishes an event, for which a full disk may have no room.
     has_effects: bool = False
 
 

@@ -137,8 +137,10 @@ async def test_rebuilt_views_leave_a_later_failure_alone(node, db, monkeypatch):
     await db.reset_group("t.dlq", "chronos.redrive", to="earliest")
     assert await db.dlq.retry("t") == 1
     await read(db, "g", fail=True)
+    await node.stop()
     monkeypatch.setattr("chronosdb.node.partition.views.state._VIEWS_VERSION", 99)
-    await upgrade(node)
+    await node.start()
+    await trio.sleep(5)
     assert await statuses(db, [name]) == ["failed"]
     assert await listed(db) == [name]
 

@@ -228,7 +228,7 @@ async def test_it_is_found_if_it_ends_soon_after_a_rerun(node, db):
     assert (await db.story("t", name)).status == "succeeded"
 
 
-async def test_it_is_found_while_it_runs_after_an_early_ack(node, db):
+async def test_it_is_found_while_it_runs_after_an_early_ack(db):
     await db.update_topic("t", dedup_window_ms=1000 * WINDOW_S)
     await db.publish("t", b"", message_id="job")
     async with db.consume("t", group="g", mode="shared") as events:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from chronosdb.common.advice import SEE_STATUS
+from chronosdb.node.partition.writing.effect_room import room_in
 from chronosdb.wal import Log
 from chronosdb.wire.errors import Overloaded
 
@@ -41,6 +42,4 @@ class ResultRoom:
 
 
 def _room(log: Log, longest: int) -> float:
-    reserve = log.options.disk_reserve_bytes - log.options.disk_floor_bytes
-    left = reserve * (_LEFT_BY_SMALL if longest <= _SMALL else _LEFT_BY_LARGE)
-    return max(0, log.spendable(emergency=True) - left) + max(0, log.reserved_lsn - log.end_lsn)
+    return room_in(log, _LEFT_BY_SMALL if longest <= _SMALL else _LEFT_BY_LARGE)

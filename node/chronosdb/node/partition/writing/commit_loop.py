@@ -23,6 +23,7 @@ import trio
 
 from chronosdb.node.partition.writing.closing import Closing
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
+from chronosdb.node.partition.writing.effect_room import EffectRoom
 from chronosdb.node.partition.writing.journal_writer import IDLE, JournalWriter
 from chronosdb.node.partition.writing.lateness import Lateness
 from chronosdb.node.runtime.concurrency.future import Future
@@ -62,6 +63,7 @@ class CommitLoop:
         self.closing = Closing()
         #: Records the firings and deliveries that waited too long for their turns and commits.
         self.lateness = Lateness()
+        self.effect_room = EffectRoom()
         self._writer = JournalWriter(env, counters, self._wake)
         self._journal: Journal | None = None
         self._is_stopping = False

@@ -31,6 +31,7 @@ from chronosdb.node.partition.writing.coalescing import gather_singles
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deciding import READ_ERRORS, READS_MAX, Decisions, WriteGroup
+from chronosdb.node.partition.writing.effect_room import left_by
 from chronosdb.node.partition.writing.lateness import LATE_MS
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
@@ -650,15 +651,17 @@ class Committer:
         appended = partial(self._appended, group)
         # A transaction that only acks is synced like any other, but may use the reserve.
         adds_work = group.has_effects and any(one.sheddable for one in self._cycle.proposals)
+        room = self._loop.effect_room.taken(self._log, group.nbytes, self._cycle.reserve_left)
         try:
-            written = await self._writer.write(
-                group.drafts,
-                group.nbytes,
-                emergency=not (group.published or adds_work),
-                must_sync=must_sync,
-                # Followers get the records before this node's own fsync begins.
-                before_sync=None if self._replication is None else appended,
-            )
+            with room as has_room:
+                written = await self._writer.write(
+                    group.drafts,
+                    group.nbytes,
+                    emergency=has_room or not (group.published or adds_work),
+                    must_sync=must_sync,
+                    # Followers get the records before this node's own fsync begins.
+                    before_sync=None if self._replication is None else appended,
+                )
         except (DiskFull, TooLarge) as error:
             self._state.timers.put_back(group.expired)
             is_full = isinstance(error, DiskFull)
@@ -687,13 +690,16 @@ class Committer:
         """Handle a full disk, and return the phase to continue in.
 
         The group's publishes are refused. Acks and firings are tried again without them, and may
-        then use the disk's reserved space.
+        then use the disk's reserved space. So may some effects; see `effect_room.py`.
         """
         cycle = self._cycle
         self._writer.disk.full()
         self._loop.free_space()
         self._state.index.on_change()  # The indexer may have space to give back.
         if shed := [proposal for proposal in cycle.proposals if proposal.sheddable]:
+            if (left := min(map(left_by, shed))) < cycle.reserve_left:
+                cycle.reserve_left = left
+                shed = [proposal for proposal in shed if left_by(proposal) > left]
             # Decide the rest again at once, before new publishes can join it and make it too large.
             self._refuse(shed, Overloaded(f"no disk space for more events: {error}; {SEE_STATUS}"))
             return DECIDING

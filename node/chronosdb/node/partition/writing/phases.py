@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, final
 
+from chronosdb.node.partition.writing.effect_room import LEAVES_ALL
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.disk.loop_reads import KeptReads
 from chronosdb.wire.errors import ChronosError
@@ -61,6 +62,8 @@ class Cycle:
         #: What was read to decide the group, and how often it has waited for a read.
         self.reads = KeptReads()
         self.waits = 0
+        #: The share of the disk's reserve that the group's sheddable proposals must leave.
+        self.reserve_left = LEAVES_ALL
         #: When the phase last left IDLE: on the wall clock, and on the monotonic one.
         self.began_ms = 0
         self.began_s = 0.0
@@ -71,6 +74,7 @@ class Cycle:
         self.phase = phase
         self.proposals = proposals
         self.waits = 0
+        self.reserve_left = LEAVES_ALL
         self.began_ms = now_ms
         self.began_s = self._now_s()
 

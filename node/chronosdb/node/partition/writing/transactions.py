@@ -147,6 +147,7 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         # Without effects this is just an ack. A full disk must accept it, because acks let space be
         # freed.
         self.sheddable = bool(transaction.effects)
+        self.has_inputs = transaction.inputs is not None
         notes = transaction.inputs.notes if transaction.inputs else ()
         effects = {} if isinstance(transaction.effects, ChronosError) else transaction.effects
         self._local = effects.get(here)
