@@ -1,11 +1,10 @@
 """The consumers that run in the generator's own process, and can be frozen and killed there."""
 
-import threading
-from contextlib import contextmanager, suppress
+from contextlib import suppress
+from functools import partial
 from itertools import count, cycle
 from math import inf
 from queue import SimpleQueue
-from unittest.mock import patch
 
 import trio
 
@@ -20,11 +19,11 @@ from chronosdb.client import (
     Worker,
 )
 from chronosdb.client.sync import SyncDelivery
-from chronosdb.client.sync.bridge import Bridge
 from tests.handlers.connections import Connections
 from tests.handlers.history import Call, Life
 from tests.handlers.kafka import BROKEN, KafkaClient
 from tests.handlers.programs import WIND_UP_S, name_in
+from tests.handlers.threads import THREAD_S, give_turn
 from tests.support.stopped_tasks import Process
 from tests.support.webhooks import Receiver
 
@@ -32,28 +31,12 @@ from tests.support.webhooks import Receiver
 RECEIPTS = "receipts"
 #: The time that writing a batch takes, whatever its size.
 BATCH_S = 0.3
-#: A thread that does not reach its next stop within this many real seconds has hung.
-_THREAD_S = 60
 #: How often an HTTP worker renews a lease, which is within the manual's two seconds.
 RENEW_S = 1.5
-_thread_left = threading.Event()
 
 
 class Panic(BaseException):
     """As raised by a Rust extension."""
-
-
-@contextmanager
-def watching_threads():
-    """Let the event loop see when the thread of a `def` handler has reported its result."""
-    schedule = Bridge.soon
-
-    def soon(bridge, callback):
-        schedule(bridge, callback)
-        _thread_left.set()
-
-    with patch.object(Bridge, "soon", soon):
-        yield
 
 
 class InProcess:
@@ -257,7 +240,7 @@ class WorkerProcess(InProcess):
             raise error("as asked")
 
     async def _wait_for_thread(self, returned):
-        payload, event, result = self._entered.get(timeout=_THREAD_S)
+        payload, event, result = self._entered.get(timeout=THREAD_S)
 
         async def sleep(seconds):
             if await event.wait_for_stop(seconds):
@@ -269,10 +252,7 @@ class WorkerProcess(InProcess):
                 with self._process.bearing():
                     then = await self._work(call, is_first, sleep)
             finally:
-                _thread_left.clear()
-                result.put(_ERRORS.get(then))
-                assert _thread_left.wait(_THREAD_S)
-                self._world.stage.notice_threads()
+                give_turn(self._world.stage, partial(result.put, _ERRORS.get(then)))
 
         # A shutdown cancels this task, but not the thread.
         call, is_first = self._begin(payload)

@@ -15,5 +15,5 @@ EXERCISED = {
 EXEMPT = {
     "mode.kafka": "A Kafka group forbids splits. The consumer 'fetch' reads without one.",
     "contrib.otel": "It neither changes events nor reports on single ones.",
-    "contrib.outbox": "It needs a SQL database, and its relay publishes as any client does.",
+    "contrib.outbox": "Its relay publishes as any client does. Only `jobs` programs have one.",
 }

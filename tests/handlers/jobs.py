@@ -6,6 +6,7 @@ from random import Random
 from tests.handlers.programs import Consumer, Group, Program
 
 _IDS = ("a", "b", "c")
+_WAYS = ("send", "transaction", "outbox")
 _RETENTION_MS = 45_000
 _STEPS = 40
 #: What the starts of a job do. The last word holds for all further ones.
@@ -24,7 +25,8 @@ _PLANS = (
 def generate_jobs(seed):
     """Use three machines for every fourth seed, and else one."""
     rng = Random(f"jobs {seed}")
-    group = Group("tasks", "shared", (Consumer("task"),) * 2)
+    consumers = tuple(Consumer(rng.choice(("task", "def task"))) for _ in range(2))
+    group = Group("tasks", "shared", consumers)
     program = Program([group], seed=seed, queue="tasks", partitions=rng.choice((1, 2)))
     program.machines = (1, 1, 1) if seed % 4 == 0 else (1,)
     program.latency_s = rng.choice((0, 0.002, 0.01))
@@ -52,9 +54,9 @@ def _steps(rng, program):
         return rng.randrange(len(program.machines))
 
     work = [
-        lambda: send(pick(("send", "transaction")), None, ""),
+        lambda: send(pick(_WAYS), None, ""),
         lambda: send("send", pick(_IDS), ""),
-        lambda: send(pick(("send", "transaction")), pick(_IDS), "replace"),
+        lambda: send(pick(_WAYS), pick(_IDS), "replace"),
         lambda: send("send", pick(_IDS), pick(("replace", "keep"))),
         lambda: ("cancel_job", pick(sent[-4:] or [0])),
         lambda: ("resolve_jobs", pick(("retry", "retry", "rerun", "purge")), rng.randrange(6)),

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import trio
 
-from tests.handlers.consumers import watching_threads
 from tests.handlers.history import Reading
 from tests.handlers.rules import judge
 from tests.handlers.stages.real import Stopwatch, real_stage
 from tests.handlers.stages.redis import redis_stage
 from tests.handlers.stages.virtual import virtual_stage
+from tests.handlers.threads import watching_threads
 from tests.handlers.twin import compare
 from tests.handlers.world import World
 from tests.simulation.leaping_clock import LeapingClock

@@ -695,6 +695,7 @@ def test_the_generator_uses_every_step_and_every_kind_of_consumer():
         "loop",
         "prefetch",
         "task",
+        "def task",
     }
 
 

@@ -21,7 +21,7 @@ from tests.handlers.steps import ALL_STEPS
 from tests.handlers.steps.alerts import watch_alerts
 from tests.handlers.task_users import TaskProcess
 
-_OWN_KINDS = IN_PROCESS | {"task": TaskProcess}
+_OWN_KINDS = IN_PROCESS | {"task": TaskProcess, "def task": TaskProcess}
 #: A call is repeated for this long. No combination of faults lasts longer.
 PATIENCE_S = 240
 #: The job of an event that no step has published as one, such as a schedule's occurrence.

@@ -296,7 +296,8 @@ class VirtualStage:
 
     def seams(self, **more):
         more.setdefault("process", lambda: ("host", 0))
-        now_ms = lambda: self.ms_at(trio.current_time())  # noqa: E731
+        clock = trio.lowlevel.current_clock()  # A thread may ask too.
+        now_ms = lambda: self.ms_at(clock.current_time())  # noqa: E731
         return Seams(now_ms, self.random.randbytes, self.random.random, **more)
 
     async def dial(self, host, port):
