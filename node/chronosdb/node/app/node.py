@@ -561,7 +561,6 @@ class Node:
         has_kafka = self._config.kafka_listen is not None
         is_alone = mode.is_standalone
         locator = Locator(broker, metadata, fanout, has_kafka=has_kafka)
-        placer = Placer(broker, fanout, env.clock.now_ms)
         offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
         stories = Stories(broker, consumers, running := RunningJobs(consumers), env.clock)
         withdrawer = Withdrawer(broker, consumers, stories)
@@ -575,8 +574,8 @@ class Node:
             controls=controls,
             coordinator=coordinator,
             offsets=offsets,
+            placer=(placer := Placer(broker, fanout, env.clock.now_ms)),
             kafka_transactions=KafkaTransactions(env, broker, locator, placer, offsets),
-            placer=placer,
             key_places=KeyPlaces(broker, fanout),
             letters=(letters := DeadLetters(broker, consumers, metadata)),
             backfill=Backfill(broker, metadata, letters),
