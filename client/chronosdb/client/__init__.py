@@ -33,7 +33,7 @@ from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
-from chronosdb.client.worker.handler_thread import shared_threads
+from chronosdb.client.worker.handler_thread import interruptible, shared_threads
 from chronosdb.client.worker.signals import on_signals
 from chronosdb.client.worker.startup_retry import StartupRetry
 from chronosdb.client.worker.supervisor import WorkerStatus
@@ -163,6 +163,7 @@ __all__ = [
     "check_timing",
     "connect",
     "error_trace",
+    "interruptible",
     "on_signals",
     "prepare_event",
     "shared_threads",

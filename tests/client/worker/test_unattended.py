@@ -253,4 +253,5 @@ async def test_a_call_that_returns_after_its_timeout_has_succeeded(db, unblock) 
         assert worker.status().healthy
         unblock.set()
         await until(lambda: reports, 3600, every_s=0.01)
-    assert (attempts, await outcome(db)) == ([1], (0, []))
+    assert attempts == [1]
+    assert await outcome(db) == (0, [])

@@ -68,7 +68,10 @@ _CALLING: Final = ContextVar["HandlerThread"]("chronosdb.handler_thread")
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """In a `def` call: let its timeout apply at once, because middleware can end this block."""
+    """Inside a `def` handler: let its timeout apply at once, instead of minutes later.
+
+    This is for a block that your `async def` middleware ends when it gets the TimeoutError.
+    """
     thread = _CALLING.get()
     thread.is_interruptible = True
     try:

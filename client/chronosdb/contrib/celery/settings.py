@@ -8,7 +8,6 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, unquote
 
 from chronosdb.client import InvalidArgument
-from chronosdb.common.tls import EXTERNAL
 from chronosdb.contrib.queue_layout import Layouts
 
 _EXAMPLE: Final = "chronos://:TOKEN@n1:9000,n2:9000/PREFIX?tls=1"
@@ -25,7 +24,7 @@ _FLAGS: Final[dict[str, bool | str]] = {
     "true": True,
     "0": False,
     "false": False,
-    EXTERNAL: EXTERNAL,
+    "external": "external",
 }
 
 

@@ -12,8 +12,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final
 
-from chronosdb.client import Job
-from chronosdb.client.worker.handler_thread import interruptible
+from chronosdb.client import Job, interruptible
 
 _log: Final = logging.getLogger("chronosdb.worker")
 

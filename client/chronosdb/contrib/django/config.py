@@ -15,8 +15,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from chronosdb.client import InvalidArgument
-from chronosdb.common.credentials import Credentials
-from chronosdb.common.tls import EXTERNAL
 from chronosdb.contrib.queue_layout import OPTIONS, Layouts
 
 #: The option that `recurring` reads. It is not a field of `Config`, which must be hashable.
@@ -69,11 +67,12 @@ class Config:
             raise ImproperlyConfigured(
                 f"{where} has the unknown option {unknown[0]!r}; use {', '.join(names)}"
             )
-        found = Credentials.from_environment()
         defaults = {
             "server": os.environ.get("CHRONOS_SERVER") or "127.0.0.1:9000",
             "token": os.environ.get("CHRONOS_TOKEN", "").strip() or None,
-            "tls": found.tls_ca or found.tls or (found.tls_external and EXTERNAL),
+            "tls": os.environ.get("CHRONOS_TLS_CA")
+            or _is_on("CHRONOS_TLS")
+            or (_is_on("CHRONOS_TLS_EXTERNAL") and "external"),
             "timeout": 10.0,
             "prefix": "django" if alias == "default" else re.sub(r"(?a)\W", "-", f"django-{alias}"),
             "on_commit": False,
@@ -156,3 +155,7 @@ def _layouts(where: str, options: Mapping[str, Any]) -> Layouts:
         return Layouts.read(options)
     except InvalidArgument as error:
         raise ImproperlyConfigured(f"{where}: {error}") from None
+
+
+def _is_on(variable: str) -> bool:
+    return os.environ.get(variable, "").lower() in {"1", "true", "t", "yes", "y", "on"}
