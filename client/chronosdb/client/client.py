@@ -35,7 +35,7 @@ from chronosdb.client.gathered_results import result_gatherer
 from chronosdb.client.joining import join_group
 from chronosdb.client.network.cluster import IN_FLIGHT, Cluster
 from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.pending import count_pending, list_pending, walk
+from chronosdb.client.pending import count_pending, list_pending
 from chronosdb.client.publishing.auto_batching import AutoBatcher
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.columns import check_events
@@ -73,6 +73,7 @@ from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
 from chronosdb.client.waiting import Wait, is_final
+from chronosdb.client.walking import walk
 from chronosdb.common import bulk
 from chronosdb.common.arguments import (
     BUFFER_BYTES,

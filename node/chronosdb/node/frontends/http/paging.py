@@ -6,42 +6,20 @@ partition continues at the point of the one that it was split from, whose log it
 
 import heapq
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 import trio
 
+from chronosdb.common.merging import Chunk, inherited
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.messages import ReplayPlace
 from chronosdb.wire.unreadable import UNREADABLE
 
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 _ROWS_PER_TURN: Final = 64
 _SEARCH_ROWS: Final = 2048
-
-
-@dataclass(slots=True)
-class Row[Place, T]:
-    """One event of a listing. It is converted only if it gets onto the page."""
-
-    order: int
-    after: Place
-    nbytes: int
-    convert: Callable[[], T]
-
-
-@dataclass(slots=True)
-class Chunk[Place, T]:
-    """Consecutive rows of a partition, and where its listing continues (None at the end)."""
-
-    rows: deque[Row[Place, T]]
-    next: Place | None
-    #: The resume point before the first row, if a listing must remember where it began.
-    start: Place | None = None
 
 
 def share(limit: int, partitions: Sequence[int]) -> tuple[int, int]:
@@ -79,7 +57,7 @@ class Listing[Place]:
             events, rest = await self._merge(call, dict(places), read, limit)
             if len(partitions) < count or not await call.was_split():
                 return events, _encode(rest, call.partition_count)
-            places = _inherited(places, count, count := call.partition_count)
+            places = inherited(places, count, count := call.partition_count)
             partitions = range(count)
 
     async def _merge[T](
@@ -154,7 +132,7 @@ class Listing[Place]:
             await each(places, finish)
             if not await call.was_split():
                 return _encode(places, call.partition_count)
-            new = _inherited(began, count, call.partition_count)
+            new = inherited(began, count, call.partition_count)
             places = {index: place for index, place in new.items() if index >= count} | places
 
     async def _places(
@@ -175,19 +153,10 @@ class Listing[Place]:
         if (before := -min(places, default=0)) > 0:
             del places[-before]
             if before < count == len(partitions):
-                places = _inherited(places, before, count)
+                places = inherited(places, before, count)
         if not places or not places.keys() <= set(partitions):
             raise InvalidArgument("invalid cursor: pass the `next` of this listing's previous page")
         return places
-
-
-def _inherited(places: dict[int, Any], before: int, after: int) -> dict[int, Any]:
-    """Return the resume points after a split from `before` to `after` partitions."""
-
-    def inherit(place: Any) -> Any:
-        return place.in_any_topic() if isinstance(place, ReplayPlace) else place
-
-    return {i: inherit(places[i % before]) for i in range(after) if i % before in places}
 
 
 def _encode(places: dict[int, Any], count: int) -> str | None:

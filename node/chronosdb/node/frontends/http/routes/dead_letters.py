@@ -10,6 +10,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from chronosdb.common.merging import Chunk, Row
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.leaders import ListLastLetters
 from chronosdb.node.frontends.http.call import Call
@@ -30,7 +31,7 @@ from chronosdb.node.frontends.http.models import (
     listed_fields,
     time_ms,
 )
-from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
+from chronosdb.node.frontends.http.paging import Listing, share
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m

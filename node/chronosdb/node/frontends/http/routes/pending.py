@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 
 from chronosdb.common import bulk
 from chronosdb.common.bulk import CancelPeriod, Overdue, check_cancel_id
+from chronosdb.common.merging import Chunk, Row
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.leaders import RescheduleEvents
 from chronosdb.node.frontends.http.call import Call
@@ -34,7 +35,7 @@ from chronosdb.node.frontends.http.models import (
     listed_fields,
     time_ms,
 )
-from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
+from chronosdb.node.frontends.http.paging import Listing, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits

@@ -10,6 +10,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from chronosdb.client.replay.event import ReplayChunk
+from chronosdb.common.merging import Chunk, Row
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.leaders import MAX_RESULTS, FindFailures, ReadResults
 from chronosdb.node.api.operations.stateless import ReplayPage
@@ -28,7 +29,7 @@ from chronosdb.node.frontends.http.models import (
     statuses_of,
     time_ms,
 )
-from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
+from chronosdb.node.frontends.http.paging import Listing, search_share, share
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m

@@ -13,6 +13,7 @@ from chronosdb.client.results import story_of
 from chronosdb.common import bulk
 from chronosdb.common.arguments import span_ms
 from chronosdb.common.id_walk import IdWalk
+from chronosdb.common.merging import Chunk, Row
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.groups import RerunJob
 from chronosdb.node.api.operations.stateless import MAX_WAIT_MS
@@ -36,7 +37,7 @@ from chronosdb.node.frontends.http.models import (
     with_objects,
 )
 from chronosdb.node.frontends.http.openapi import object_type
-from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
+from chronosdb.node.frontends.http.paging import Listing, share
 from chronosdb.node.frontends.http.routes.events import (
     TargetLookup,
     place_of,
