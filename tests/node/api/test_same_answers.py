@@ -223,6 +223,16 @@ async def test_a_replay_of_a_key_follows_a_java_producer_in_a_wide_topic(clock):
             assert (await anext(resumed)).payload == b"new"
 
 
+async def test_pending_events_with_one_due_time_are_listed_in_the_same_order(clock):
+    async with standalone(clock) as site:
+        at = (await site.db.stats()).now_ms + HOUR_MS
+        for n, key in enumerate([A, B] * 2):
+            await site.db.publish("t", b"", message_id=str(n), key=key, at=at)
+        assert [event.message_id async for event in site.db.pending("t")] == list("0123")
+        listed = await site.api.pages("/topics/t/events", limit=3)
+        assert [event["message_id"] for event in listed] == list("0123")
+
+
 @pytest.mark.parametrize("action", ["retry", "purge"])
 @pytest.mark.parametrize("through_http", [False, True])
 async def test_dead_letters_are_selected_alike(clock, action, through_http):

@@ -15,6 +15,7 @@ from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.runtime.errors import to_error, to_failed
+from chronosdb.common.merging import inherited
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound, ProtocolError, error_from_wire
 from chronosdb.wire.limits import MAX_REPLAYS
@@ -357,8 +358,7 @@ def after_split(
 ) -> tuple[int, dict[int, m.ReplayPlace]]:
     """Close `sources`, which a split has ended. Return the new count, and where to continue.
 
-    A new partition's log begins as a copy of the one that it was split from, so that one's place is
-    valid in it. `error` is raised again if it has another cause.
+    `error` is raised again if it has another cause.
     """
     before = error.details.get("split_from")
     count = error.details.get("split_into")
@@ -366,6 +366,5 @@ def after_split(
         raise error
     for source in sources:
         source.close()
-    places = {one.partition: one.place for one in sources}
-    inherited = ((index, places.get(index % before)) for index in range(count))
-    return count, {index: place.in_any_topic() for index, place in inherited if place}
+    places = {one.partition: one.place for one in sources if one.place}
+    return count, inherited(places, before, count)

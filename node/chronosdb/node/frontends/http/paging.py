@@ -1,18 +1,17 @@
-"""Merges the sorted listings of a topic's partitions into pages.
+"""Divides listings and bulk changes into pages.
 
-A cursor holds each partition's resume point, so any node can serve the next page. After a split, a new
-partition continues at the point of the one that it was split from, whose log it began with.
+A cursor holds each partition's resume point, so any node can serve the next page, also after a split.
 """
 
-import heapq
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 import trio
 
-from chronosdb.common.merging import Chunk, inherited
+from chronosdb.common.merging import Chunk, Merge, inherited
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.unreadable import UNREADABLE
@@ -20,6 +19,9 @@ from chronosdb.wire.unreadable import UNREADABLE
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 _ROWS_PER_TURN: Final = 64
 _SEARCH_ROWS: Final = 2048
+
+#: The value of a listing's row. It converts the event, which is needed only if that gets onto the page.
+type Lazy[T] = Callable[[], T]
 
 
 def share(limit: int, partitions: Sequence[int]) -> tuple[int, int]:
@@ -44,7 +46,7 @@ class Listing[Place]:
         self,
         call: Call,
         partitions: Sequence[int],
-        read: Callable[[int, Place | None], Awaitable[Chunk[Place, T]]],
+        read: Callable[[int, Place | None], Awaitable[Chunk[Place, Lazy[T]]]],
         cursor: str,
         limit: int,
         *,
@@ -64,42 +66,17 @@ class Listing[Place]:
         self,
         call: Call,
         places: dict[int, Place | None],
-        read: Callable[[int, Place | None], Awaitable[Chunk[Place, T]]],
+        read: Callable[[int, Place | None], Awaitable[Chunk[Place, Lazy[T]]]],
         limit: int,
     ) -> tuple[list[T], dict[int, Place | None]]:
         """Read one page, and advance `places` past it. Finished partitions are absent from them."""
-        heap: list[tuple[int, int, Chunk[Place, T]]] = []
-
-        def advance(partition: int, chunk: Chunk[Place, T]) -> bool:
-            """Queue a chunk's next row. Return False if the partition needs another read."""
-            if chunk.rows:
-                heapq.heappush(heap, (chunk.rows[0].order, partition, chunk))
-            elif chunk.next is None:
-                del places[partition]
-            else:
-                places[partition] = chunk.next
-                return False
-            return True
-
-        async def fill(partition: int) -> bool:
-            while True:
-                chunk = await call.retry(read, partition, places[partition])
-                places[partition] = chunk.start or places[partition]
-                if (known := advance(partition, chunk)) or not call.has_time:
-                    return known
-
+        merge = Merge(places, partial(call.retry, read), lambda: call.has_time)
+        await each(places, merge.fill)
         events: list[T] = []
         nbytes = 0
-        proceed = all(await each(places, fill))
-        while heap and proceed:
-            _, partition, chunk = heapq.heappop(heap)
-            row = chunk.rows.popleft()
-            events.append(row.convert())
-            places[partition] = row.after
-            nbytes = nbytes + row.nbytes
-            proceed = len(events) < limit and nbytes < _PAGE_BYTES
-            if not advance(partition, chunk) and proceed:
-                proceed = call.has_time and await fill(partition)
+        while len(events) < limit and nbytes < _PAGE_BYTES and (row := await merge.next()):
+            events.append(row.value())
+            nbytes += row.nbytes
             if not len(events) % _ROWS_PER_TURN:
                 await trio.lowlevel.checkpoint()
         return events, places

@@ -31,7 +31,7 @@ from chronosdb.node.frontends.http.models import (
     listed_fields,
     time_ms,
 )
-from chronosdb.node.frontends.http.paging import Listing, share
+from chronosdb.node.frontends.http.paging import Lazy, Listing, share
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m
@@ -143,7 +143,7 @@ class Causes(Output):
 async def list_dead_letters(call: Call, topic: Name, query: LetterQuery) -> DeadLetterPage:
     """List the dead letters that were neither retried nor purged, by default oldest first."""
 
-    def convert(letter: Letter, partition: int) -> tuple[int, Callable[[], DeadLetter]]:
+    def convert(letter: Letter, partition: int) -> tuple[int, Lazy[DeadLetter]]:
         nbytes = len(letter.batch.body(letter.row))
         return nbytes, partial(_converted, letter, partition, query.max_payload)
 
@@ -178,7 +178,7 @@ async def _list[T](
     call: Call,
     topic: str,
     query: LetterQuery,
-    convert: Callable[[Letter, int], tuple[int, Callable[[], T]]],
+    convert: Callable[[Letter, int], tuple[int, Lazy[T]]],
 ) -> tuple[list[T], str | None]:
     """Return a page of letters. `convert` gives a letter's size on the page, and its converter."""
     if not (partitions := await _partitions(call, topic)):
@@ -188,12 +188,12 @@ async def _list[T](
     is_filtered = query.contains or wanted != Selection()
     rows = MAX_RETRY_IDS if is_filtered else min(MAX_RETRY_IDS, share(query.limit, partitions)[0])
 
-    async def read(partition: int, position: int | None) -> Chunk[int, T]:
+    async def read(partition: int, position: int | None) -> Chunk[int, Lazy[T]]:
         if query.newest_first:
             page = await call.session.on_leader(ListLastLetters(name, partition, position, rows))
         else:
             page = await _read(call, topic, partition, position, rows)
-        chunk = Chunk[int, T](deque(), page.next)
+        chunk = Chunk[int, Lazy[T]](deque(), page.next)
         letters = wanted.of(page)
         with_text = set(await matching_rows(letters[0].batch, query.contains) if letters else ())
         for letter in letters:

@@ -35,7 +35,7 @@ from chronosdb.node.frontends.http.models import (
     listed_fields,
     time_ms,
 )
-from chronosdb.node.frontends.http.paging import Listing, search_share, share
+from chronosdb.node.frontends.http.paging import Lazy, Listing, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits
@@ -153,11 +153,11 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
     wanted = _selector(call, query)
     rows, nbytes = search_share(partitions) if query.contains else share(query.limit, partitions)
 
-    async def read(partition: int, after: Place | None) -> Chunk[Place, Event]:
+    async def read(partition: int, after: Place | None) -> Chunk[Place, Lazy[Event]]:
         page = await call.session.on_leader(
             m.ListEvents(0, topic, partition, wanted, after, rows, nbytes)
         )
-        chunk = Chunk[Place, Event](deque(), page.next)
+        chunk = Chunk[Place, Lazy[Event]](deque(), page.next)
         if not page.batch:
             return chunk
         batch = EventBatch(page.batch)
@@ -169,7 +169,7 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
         offsets = page.offsets.cast("q")
         for i in await matching_rows(batch, query.contains):
             place = batch.due[i], offsets[i]
-            chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
+            chunk.rows.append(Row(place, place, len(batch.body(i)), partial(event, i)))
         return chunk
 
     key = query.raw_key()

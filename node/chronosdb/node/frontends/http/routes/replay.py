@@ -29,7 +29,7 @@ from chronosdb.node.frontends.http.models import (
     statuses_of,
     time_ms,
 )
-from chronosdb.node.frontends.http.paging import Listing, search_share, share
+from chronosdb.node.frontends.http.paging import Lazy, Listing, search_share, share
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
@@ -103,7 +103,7 @@ class ReplayedPage(Output):
     next: str | None
 
 
-_Row: TypeAlias = Row[m.ReplayPlace, ReplayedEvent]
+_Row: TypeAlias = Row[m.ReplayPlace, Lazy[ReplayedEvent]]
 
 
 @routes.get("/topics/{topic}/replay", bulk=True)
@@ -124,7 +124,9 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
     read_page = _reader(call, query, rows)
     scanned: set[int] = set()  # The partitions whose key index is of no use.
 
-    async def read(index: int, place: m.ReplayPlace | None) -> Chunk[m.ReplayPlace, ReplayedEvent]:
+    async def read(
+        index: int, place: m.ReplayPlace | None
+    ) -> Chunk[m.ReplayPlace, Lazy[ReplayedEvent]]:
         request = m.Replay.without_stream(
             topic, index, query.by, start=start, end=end, place=place, credit=credit
         )
@@ -192,14 +194,14 @@ async def _with_outcomes(
         ):
             row = rows.popleft()
             if not wanted or status in wanted:
-                row.convert = partial(
-                    _explained, row.convert, reason=reason, status=status, cause=cause
+                row.value = partial(
+                    _explained, row.value, reason=reason, status=status, cause=cause
                 )
                 kept.append(row)
     return kept
 
 
-def _explained(convert: Callable[[], ReplayedEvent], **texts: str | None) -> ReplayedEvent:
+def _explained(convert: Lazy[ReplayedEvent], **texts: str | None) -> ReplayedEvent:
     return replace(convert(), **{name: one for name, one in texts.items() if one})
 
 

@@ -37,7 +37,7 @@ from chronosdb.node.frontends.http.models import (
     with_objects,
 )
 from chronosdb.node.frontends.http.openapi import object_type
-from chronosdb.node.frontends.http.paging import Listing, share
+from chronosdb.node.frontends.http.paging import Lazy, Listing, share
 from chronosdb.node.frontends.http.routes.events import (
     TargetLookup,
     place_of,
@@ -239,13 +239,13 @@ async def list_group_events(
     rows = min(share(query.limit, partitions)[0], MAX_GROUP_EVENTS)
     statuses = statuses_of(query.status, _LISTED)
 
-    async def read(partition: int, position: int | None) -> Chunk[int, GroupEvent]:
+    async def read(partition: int, position: int | None) -> Chunk[int, Lazy[GroupEvent]]:
         page = await call.session.on_leader(
             m.ListJobs(0, topic, partition, group, statuses, position or 0, rows)
             if statuses
             else m.ListGroupEvents(0, topic, partition, group, query.state, position or 0, rows)
         )
-        chunk = Chunk[int, GroupEvent](deque(), page.next)
+        chunk = Chunk[int, Lazy[GroupEvent]](deque(), page.next)
         if not page.batch:
             return chunk
         batch = EventBatch(page.batch)
