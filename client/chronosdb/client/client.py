@@ -14,7 +14,7 @@ from anyio.abc import TaskGroup
 from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
-from chronosdb.client.administration.group_events import group_events, listing_request
+from chronosdb.client.administration.group_events import group_events_of, listing_request
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.administration.splitting import wait_for_split
 from chronosdb.client.administration.webhooks import Webhooks
@@ -73,7 +73,7 @@ from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
 from chronosdb.client.waiting import Wait, is_final
-from chronosdb.client.walking import walk
+from chronosdb.client.walking import RowsInTurn, walk
 from chronosdb.common import bulk
 from chronosdb.common.arguments import (
     BUFFER_BYTES,
@@ -1377,8 +1377,8 @@ class Client:
         """
         check_name("group", group)
         request = listing_request(check_name("topic", topic), group, state, status)
-        listing = partial(group_events, self._cluster, request)
-        async for event in self._topics.listed(topic, listing):
+        listing = partial(RowsInTurn, self._cluster, request, group_events_of)
+        async for event in self._topics.listed(topic, lambda count: listing(range(count))):
             yield event
 
     async def retry_now(

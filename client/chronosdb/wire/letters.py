@@ -61,6 +61,8 @@ class Letter(NamedTuple):
     failure: FailureInfo | None
     #: The original event's encoded headers.
     meta: bytes
+    #: As in its page: when the redrive group was created or last reset, or None if there is none.
+    since_ms: int | None
 
     @property
     def group(self) -> str:
@@ -103,12 +105,11 @@ class Selection:
             checked_column("offsets", page.offsets, batch.count),
             checked_column("published", page.published, batch.count),
         )
-        letters = (
-            Letter(
-                batch, i, text_id(batch.message_id(i)), *place, *split_failure_info(batch.meta(i))
-            )
-            for i, place in enumerate(zip(*columns, strict=True))
-        )
+        letters = []
+        for i, place in enumerate(zip(*columns, strict=True)):
+            name = text_id(batch.message_id(i))
+            failure, meta = split_failure_info(batch.meta(i))
+            letters.append(Letter(batch, i, name, *place, failure, meta, page.since_ms))
         return list(filter(self._matches, letters))
 
     def _matches(self, letter: Letter) -> bool:

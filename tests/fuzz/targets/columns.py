@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from chronosdb.client.administration.dead_letters import _letters as letters_of
+from chronosdb.client.administration.dead_letters import _redriven, _shown
 from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.consuming.suspends import Suspends
 from chronosdb.client.replay.event import ReplayChunk
@@ -146,7 +146,8 @@ def _read(message: Any) -> int | None:
         case m.PendingPage():
             return min(5, len(page_events("pending", 0, message)))
         case m.DeadLettersPage():
-            return min(5, len(letters_of("t.dlq", 0, message, Selection())))
+            letters = Selection().of(message)
+            return min(5, len([(_shown("t", 0, one), _redriven("t", 0, one)) for one in letters]))
     return None
 
 

@@ -7,11 +7,13 @@ from itertools import count
 import pytest
 import trio
 
-from chronosdb.client import ChronosError
+from chronosdb.client import ChronosError, Event
+from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.wire import partition_for
 from chronosdb.wire.routing import likely_partitions
 from tests.support.http_api import Api
 from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster, record
+from tests.support.secured import secured_broker, token_of
 
 PARTITIONS = 3
 HOUR_MS = 3_600_000
@@ -262,3 +264,38 @@ async def test_dead_letters_are_selected_alike(clock, action, through_http):
         else:
             assert await getattr(db.dlq, action)("t", **wanted) == 1
         assert await listed() == ["b", "c"]
+
+
+async def test_a_dead_letter_topic_that_does_not_exist_yet_is_empty_under_its_own_name(clock):
+    async with standalone(clock) as site:
+        assert [letter async for letter in site.db.dlq.list("t.dlq")] == []
+        assert await site.api.pages("/topics/t.dlq/dead-letters", "dead_letters") == []
+
+
+async def test_the_grant_for_dead_letters_is_enough_to_learn_that_there_are_none(clock):
+    async with secured_broker(clock) as (node, admin):
+        token = await token_of(admin, "ann", "read:t.dlq")
+        async with node.library(token=token) as db:
+            assert [letter async for letter in db.dlq.list("t")] == []
+        assert await Api(node, token=token).pages("/topics/t/dead-letters", "dead_letters") == []
+
+
+@pytest.mark.parametrize("through_http", [False, True])
+async def test_a_purge_marks_several_pages_of_letters_at_once(clock, monkeypatch, through_http):
+    settled = []
+    settle = DeadLetters.settle
+
+    async def counted(self, leader, request):
+        settled.append(request.runs.cast("q").tolist())
+        return await settle(self, leader, request)
+
+    monkeypatch.setattr(DeadLetters, "settle", counted)
+    async with standalone(clock) as site:
+        await site.db.create_topic("t.dlq", 1)
+        await site.db.publish_many("t.dlq", [Event(payload=b"")] * 300)
+        await trio.sleep(1)
+        if through_http:
+            await site.api.post("/topics/t/dead-letters/purge", all=True)
+        else:
+            await site.db.dlq.purge("t")
+    assert settled == [[0, 300]]

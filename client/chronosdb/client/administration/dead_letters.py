@@ -7,29 +7,38 @@ derived from the dead letter, so repeating an interrupted redrive creates no dup
 import hashlib
 import logging
 import math
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice, pairwise
-from typing import Any, Final, Self, TypeAlias
+from itertools import batched
+from typing import Any, Final, TypeAlias
 
 import anyio
 from msgspec.structs import asdict
 
-from chronosdb.client.consuming.runs import encode_runs, runs_of
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.publisher import IN_FLIGHT_BYTES, publish_request
 from chronosdb.client.runtime.concurrency import PARTITIONS_AT_ONCE
 from chronosdb.client.topics import Topics
+from chronosdb.client.walking import RowsInTurn, walk_over
 from chronosdb.common.arguments import check_count, check_name, check_rate, time_ms
+from chronosdb.common.dead_letters import (
+    JOINED_LETTERS,
+    PAGE_LETTERS,
+    change_letters,
+    letter_partitions,
+    read_letters,
+    retry_selection,
+    settle_letters,
+)
 from chronosdb.common.json_payload import decode_json
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.effects import Verb
-from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import MessageId, MetaValue, Time, check_message_id
 from chronosdb.wire.letters import (
     ORIGINAL_ID,
@@ -51,12 +60,6 @@ logger = logging.getLogger("chronosdb.dlq")
 
 #: The ids and the ranges of a retry request; None selects all.
 _RetryBatch: TypeAlias = tuple[list[str] | None, list[LetterRange] | None]
-
-PAGE_ROWS: Final = 1000
-#: Pages are joined, so that they share their commits, until they have `PAGE_ROWS` letters, these
-#: bytes, or these runs of positions. A node marks the runs in one step.
-_JOINED_BYTES: Final = 1024 * 1024
-_JOINED_RUNS: Final = 64
 
 #: Batches per second in a rate-limited retry or redrive.
 _BATCHES_PER_SECOND: Final = 10
@@ -94,165 +97,41 @@ class DeadLetter:
         return decode_json(self.payload, self.message_id)
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
-    """A dead letter, its location in the dead-letter topic, and the event to republish for it."""
-
-    partition: int
-    position: int
-    letter: DeadLetter
-    row: Row
-
-
-class Pages:
-    """An iterator over pages of matching dead letters, oldest first within each partition."""
-
-    # Not an async generator, which callers that stop early would have to close.
-    def __init__(
-        self,
-        cluster: Cluster,
-        topics: Topics,
-        topic: str,
-        selection: Selection,
-        *,
-        create_group: bool = False,
-        joined: bool = False,
-    ) -> None:
-        self._is_joined = joined
-        #: The size of the last page that was read.
-        self._page_bytes = 0
-        self._cluster = cluster
-        self._topics = topics
-        self._topic = check_name("topic", topic)
-        self._name = dead_letter_topic(topic)
-        self._filter = selection
-        #: Whether to create the redrive group in partitions with matches; see `_found`.
-        self._create_group = create_group
-        #: The (partition, position) pairs left to read; None before the first page.
-        self._places: deque[tuple[int, int]] | None = None
-        self._first_pages: dict[int, m.DeadLettersPage] = {}
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> list[Found]:
-        found = await self._next_page()
-        nbytes = self._page_bytes
-        while self._is_joined and self._may_join(found) and nbytes < _JOINED_BYTES:
-            found += await self._next_page()
-            nbytes += self._page_bytes
-        return found
-
-    def _may_join(self, found: list[Found]) -> bool:
-        """Tell whether the same partition has a further page, for which `found` has room."""
-        if not (found and self._places) or self._places[0][0] != found[0].partition:
-            return False
-        gaps = sum(one.position + 1 < other.position for one, other in pairwise(found))
-        return len(found) < PAGE_ROWS and gaps < _JOINED_RUNS
-
-    async def _next_page(self) -> list[Found]:
-        if self._places is None:
-            self._places = deque((partition, 0) for partition in range(await self._partitions()))
-        if not self._places:
-            raise StopAsyncIteration
-        partition, position = self._places[0]
-        request = m.ListDeadLetters(0, self._name, partition, position, PAGE_ROWS)
-        is_read_ahead = partition in self._first_pages
-        page = await (self._cluster.call(request) if position else self._first_page(partition))
-        found = _letters(self._name, partition, page, self._filter)
-        # A redrive must not publish what has been purged or erased since a page was read ahead.
-        if found and self._create_group and (is_read_ahead or page.since_ms is None):
-            if page.since_ms is None:
-                # Redrive ids depend on the group's creation time, so create the group first. A
-                # request that settles no letters does just that.
-                nothing = encode_runs(())
-                await self._cluster.call(
-                    m.SettleDeadLetters(0, self._name, partition, nothing, "redriven")
-                )
-            page = await self._cluster.call(request)
-            found = _letters(self._name, partition, page, self._filter)
-        self._page_bytes = len(page.batch)
-        self._places.popleft()
-        if page.next is not None:
-            self._places.appendleft((partition, page.next))
-        return found
-
-    async def _first_page(self, partition: int) -> m.DeadLettersPage:
-        """Return a partition's first page, which is read together with those of the next ones."""
-        assert self._places is not None
-        if partition not in self._first_pages:
-            following = [one for one, _ in islice(self._places, PARTITIONS_AT_ONCE)]
-            requests = [m.ListDeadLetters(0, self._name, one, 0, PAGE_ROWS) for one in following]
-            pages = await self._cluster.call_each(requests)
-            self._first_pages = dict(zip(following, pages, strict=True))
-        return self._first_pages.pop(partition)
-
-    async def _partitions(self) -> int:
-        """Return the partition count of the dead-letter topic, or 0 if it does not exist yet."""
-        try:
-            return (await self._topics.describe(self._name)).partitions
-        except NotFound:
-            await self._topics.describe(self._topic)  # Raises if the topic itself is missing.
-            return 0
-
-
-class Letters:
-    """An async iterator that yields dead letters one at a time, up to an optional limit."""
-
-    def __init__(self, pages: Pages, limit: int | None) -> None:
-        self._pages = pages
-        self._left = limit
-        self._waiting: deque[DeadLetter] = deque()
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> DeadLetter:
-        if self._left == 0:
-            raise StopAsyncIteration
-        while not self._waiting:
-            self._waiting.extend(found.letter for found in await anext(self._pages))
-        if self._left is not None:
-            self._left -= 1
-        return self._waiting.popleft()
-
-
-def _letters(topic: str, partition: int, page: m.DeadLettersPage, wanted: Selection) -> list[Found]:
-    return [_found(topic, partition, letter, page.since_ms) for letter in wanted.of(page)]
-
-
-def _found(topic: str, partition: int, stored: Letter, since_ms: int | None) -> Found:
-    """Convert a stored letter to a `DeadLetter`, and build the event that would redrive it.
-
-    `since_ms` is when the redrive group was created or last reset.
-    """
+def _shown(topic: str, partition: int, stored: Letter) -> DeadLetter:
+    """Convert a stored letter of a dead-letter partition."""
     batch = stored.batch
     i = stored.row
-    key = batch.key(i)
-    payload = batch.payload(i)
     failure = stored.failure or FailureInfo(
         "", "", 0, topic.removesuffix(SUFFIX), partition, stored.offset, stored.id, batch.due[i]
     )
-    letter = DeadLetter(
+    return DeadLetter(
         **asdict(failure),
         id=stored.id,
         failed_ts=stored.failed_ms,
-        payload=payload,
+        payload=batch.payload(i),
         meta=decode_meta(stored.meta),
-        key=key,
+        key=batch.key(i),
     )
-    # The id is the same for each attempt to redrive the letter, until the group is reset.
-    origin = (topic, partition, stored.offset, stored.failed_ms, since_ms, batch.message_id(i))
+
+
+def _redriven(topic: str, partition: int, stored: Letter) -> Row:
+    """Return the event that redrives a letter of a dead-letter partition."""
+    batch = stored.batch
+    i = stored.row
+    # The id is the same for each attempt to redrive the letter, until the redrive group is reset.
+    place = dead_letter_topic(topic), partition, stored.offset
+    origin = (*place, stored.failed_ms, stored.since_ms, batch.message_id(i))
     # A stored redrive may lack this header. Hash its name too, or the same id with different content
     # would be a conflict.
     whole = (*origin, ORIGINAL_ID)
     new_id = REDRIVE_PREFIX + hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest()
+    due_ms = NOW
+    failure = stored.failure
     # An event that a transaction failed to publish has no offset, and may not be due yet.
-    is_early = failure.offset < 0 and stored.failed_ms < failure.schedule_ts <= MAX_TIME_MS
-    due_ms = failure.schedule_ts if is_early else NOW
-    meta = with_original_id(stored.meta, failure.message_id)
-    row = Row(new_id.encode(), due_ms, key or b"", meta, payload, RELATIVE)
-    return Found(partition, stored.position, letter, row)
+    if failure and failure.offset < 0 and stored.failed_ms < failure.schedule_ts <= MAX_TIME_MS:
+        due_ms = failure.schedule_ts
+    meta = with_original_id(stored.meta, stored.original_id)
+    return Row(new_id.encode(), due_ms, batch.key(i) or b"", meta, batch.payload(i), RELATIVE)
 
 
 class _RateLimit:
@@ -261,7 +140,9 @@ class _RateLimit:
     def __init__(self, rate: float | None) -> None:
         self._rate = math.inf if rate is None else check_rate(rate)
         self._next_s = -math.inf
-        self.batch_size = max(1, int(min(PAGE_ROWS, self._rate / _BATCHES_PER_SECOND)))
+        #: Partitions take turns under a limit, so that no page grows old while it waits.
+        self.partitions_at_once = PARTITIONS_AT_ONCE if rate is None else 1
+        self.batch_size = max(1, int(min(JOINED_LETTERS, self._rate / _BATCHES_PER_SECOND)))
 
     async def wait(self) -> None:
         """Wait until the next batch may start."""
@@ -307,7 +188,7 @@ class DeadLetters:
         """
         checked = None if limit is None else check_count("limit", limit, 1, 2**63 - 1)
         wanted = self._select(None, group, reason, before, since=since, task=task)
-        return Letters(self._pages(topic, wanted), checked)
+        return self._listed(topic, wanted, checked)
 
     async def inspect(self, topic: str, message_id: MessageId) -> DeadLetter | None:
         """Return the first dead letter with this id, or None.
@@ -315,10 +196,8 @@ class DeadLetters:
         Raises:
             NotFound: no such topic.
         """
-        async for page in self._pages(topic, self._select([message_id], None, None, None)):
-            for found in page:
-                return found.letter
-        return None
+        wanted = self._select([message_id], None, None, None)
+        return await anext(self._listed(topic, wanted, 1), None)
 
     async def retry(
         self,
@@ -409,22 +288,36 @@ class DeadLetters:
             InvalidArgument: `rate` is not a positive number.
         """
         rate_limit = _RateLimit(rate)
-        count = 0
         # Do not trust the topic in a letter's headers, which anyone who may publish to the
         # dead-letter topic can set.
         source = check_name("topic", topic).removesuffix(SUFFIX)
         wanted = self._select(ids, group, reason, before, since=since, task=task)
-        async for letters in self._pages(topic, wanted, create_group=True, joined=rate is None):
-            page = _events_among(letters)
-            if page and not count:
-                await self._warn_of_other_groups(source, page[0].letter)
-            for start in range(0, len(page), rate_limit.batch_size):
-                portion = page[start : start + rate_limit.batch_size]
+        read = partial(read_letters, self._cluster.call, topic, wanted, joined=rate is None)
+        settle = partial(settle_letters, self._cluster.call, topic, "redriven")
+        has_begun = False
+        count = 0
+
+        async def step(partition: int, position: int | None) -> int | None:
+            nonlocal has_begun, count
+            page, following = await read(partition, position or 0)
+            if any(one.since_ms is None for one in page):
+                # Redrive ids depend on the group's creation time, so create the group first. A
+                # request that settles no letters does just that.
+                await settle(partition, [])
+                page, following = await read(partition, position or 0)
+            page = _events_among(page)
+            if page and not has_begun:
+                has_begun = True
+                await self._warn_of_other_groups(source, page[0])
+            for portion in batched(page, rate_limit.batch_size, strict=False):
                 await rate_limit.wait()
                 rate_limit.sent(len(portion))
-                await self._publish(source, portion)
-                await self._settle(topic, portion, "redriven")
+                await self._publish(source, [_redriven(topic, partition, one) for one in portion])
+                await settle(partition, portion)
                 count += len(portion)
+            return following
+
+        await walk_over(await self._partitions(topic), step, rate_limit.partitions_at_once)
         return count
 
     async def purge(
@@ -446,12 +339,11 @@ class DeadLetters:
             NotFound: no such topic.
             TypeError: `before` is a naive datetime.
         """
-        count = 0
-        async for page in self._pages(
-            topic, self._select(ids, group, reason, before, since=since, task=task), joined=True
-        ):
-            await self._settle(topic, page, "purged")
-            count += len(page)
+        wanted = self._select(ids, group, reason, before, since=since, task=task)
+        send = self._cluster.call
+        purge = partial(settle_letters, send, check_name("topic", topic), "purged")
+        walk = partial(walk_over, await self._partitions(topic))
+        count, _ = await change_letters(send, walk, topic, wanted, purge, joined=True)
         return count
 
     def _select(
@@ -485,28 +377,39 @@ class DeadLetters:
         """
         if wanted == Selection(wanted.ids, wanted.group):
             return [(some, None) for some in _id_batches(wanted.ids)]
+        batches: list[_RetryBatch] = []
+
+        async def note(partition: int, page: Sequence[Letter]) -> int:
+            batches.append(retry_selection(partition, page))
+            return len(page)
+
         # List all letters before retrying any, so that an event that fails again is not retried
         # twice.
-        return [
-            (some, [(page[0].partition, page[0].position, page[-1].position + 1)])
-            async for page in self._pages(topic, wanted)
-            for some in _id_batches(frozenset(found.letter.id for found in page))
-        ]
+        walk = partial(walk_over, await self._partitions(topic))
+        await change_letters(self._cluster.call, walk, topic, wanted, note)
+        return batches
 
-    def _pages(
-        self, topic: str, selection: Selection, *, create_group: bool = False, joined: bool = False
-    ) -> Pages:
-        return Pages(
-            self._cluster, self._topics, topic, selection, create_group=create_group, joined=joined
-        )
+    def _listed(self, topic: str, wanted: Selection, limit: int | None) -> RowsInTurn[DeadLetter]:
+        def decode(partition: int, page: m.DeadLettersPage) -> Iterable[DeadLetter]:
+            return [_shown(topic, partition, one) for one in wanted.of(page)]
 
-    async def _warn_of_other_groups(self, topic: str, letter: DeadLetter) -> None:
+        name = dead_letter_topic(check_name("topic", topic))
+        first = m.ListDeadLetters(0, name, 0, 0, PAGE_LETTERS)
+        return RowsInTurn(self._cluster, first, decode, partial(self._partitions, topic), limit)
+
+    async def _partitions(self, topic: str) -> range:
+        async def count(name: str) -> int:
+            return (await self._topics.describe(name)).partitions
+
+        return await letter_partitions(count, topic)
+
+    async def _warn_of_other_groups(self, topic: str, letter: Letter) -> None:
         """Log a warning if a redrive also reaches groups other than the one that failed."""
         try:
             reply = await self._cluster.call(m.ListGroups(0, topic))
         except ChronosError:
             return  # The warning is not worth failing the redrive for.
-        if letter.offset < 0:
+        if letter.failure and letter.failure.offset < 0:
             return  # A transaction failed to publish it, so no group has seen it.
         if others := [group.name for group in reply.groups if group.name != letter.group]:
             logger.warning(
@@ -516,15 +419,14 @@ class DeadLetters:
                 ", ".join(others),
             )
 
-    async def _publish(self, topic: str, letters: Sequence[Found]) -> None:
-        await self._topics.routed(topic, partial(self._publish_to, topic, letters))
+    async def _publish(self, topic: str, events: Sequence[Row]) -> None:
+        await self._topics.routed(topic, partial(self._publish_to, topic, events))
 
-    async def _publish_to(self, topic: str, letters: Sequence[Found], partitions: int) -> None:
-        """Publish the redriven events of `letters`, with one batch for each partition."""
+    async def _publish_to(self, topic: str, events: Sequence[Row], partitions: int) -> None:
+        """Publish redriven events, with one batch for each partition."""
         rows: defaultdict[int, list[Row]] = defaultdict(list)
-        for found in letters:
-            number = partition_for(found.letter.key, found.row.message_id, partitions)
-            rows[number].append(found.row)
+        for row in events:
+            rows[partition_for(row.key or None, row.message_id, partitions)].append(row)
         batches = [
             (Partition(topic, number), memoryview(encode_batch(some)))
             for number, some in rows.items()
@@ -535,22 +437,11 @@ class DeadLetters:
         )
         await self._cluster.call_all(requests, m.Published, IN_FLIGHT_BYTES)
 
-    async def _settle(self, topic: str, letters: Sequence[Found], outcome: str) -> None:
-        """Mark letters as "redriven" or "purged", so that they are no longer listed."""
-        positions: defaultdict[int, list[int]] = defaultdict(list)
-        for found in letters:
-            positions[found.partition].append(found.position)
-        for number, some in positions.items():
-            runs = encode_runs(runs_of(some))
-            await self._cluster.call(
-                m.SettleDeadLetters(0, dead_letter_topic(topic), number, runs, outcome)
-            )
 
-
-def _events_among(letters: Sequence[Found]) -> list[Found]:
+def _events_among(letters: Sequence[Letter]) -> list[Letter]:
     """Leave out the failed cancels and reschedules of transactions, which are not events."""
     changes = {Verb.CANCEL.label, Verb.RESCHEDULE.label}
-    events = [found for found in letters if found.letter.group not in changes]
+    events = [letter for letter in letters if letter.group not in changes]
     if skipped := len(letters) - len(events):
         logger.warning(
             "%d dead letter(s) are failed cancels or reschedules, which cannot be redriven; repeat"

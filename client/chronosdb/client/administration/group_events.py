@@ -1,13 +1,8 @@
 """Listing a group's running, retrying and failed jobs."""
 
-from collections import deque
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
 
-from msgspec.structs import replace
-
-from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import GroupEvent, page_events
-from chronosdb.client.runtime.concurrency import PARTITIONS_AT_ONCE
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.errors import InvalidArgument
@@ -35,23 +30,8 @@ def listing_request(
     return m.ListJobs(0, topic, 0, group, statuses, 0, MAX_GROUP_EVENTS)
 
 
-async def group_events(
-    cluster: Cluster, first: m.ListGroupEvents | m.ListJobs, partitions: int
-) -> AsyncIterator[GroupEvent]:
-    """Yield the events of a `listing_request`, one partition after another."""
-
-    def request(index: int, position: int = 0) -> m.PartitionRequest[m.GroupEventsPage]:
-        return replace(first, partition=index, position=position)
-
-    first_pages: deque[m.GroupEventsPage] = deque()
-    for index in range(partitions):
-        if not first_pages:
-            following = range(index, partitions)[:PARTITIONS_AT_ONCE]
-            first_pages += await cluster.call_each(list(map(request, following)))
-        page: m.GroupEventsPage | None = first_pages.popleft()
-        while page is not None:
-            events = page_events("fired", index, page)
-            positions = checked_column("positions", page.positions, len(events))
-            for row in zip(events, positions, page.outcomes, strict=True):
-                yield GroupEvent(*row)
-            page = None if page.next is None else await cluster.call(request(index, page.next))
+def group_events_of(partition: int, page: m.GroupEventsPage) -> list[GroupEvent]:
+    """Decode the response to a `listing_request`."""
+    events = page_events("fired", partition, page)
+    positions = checked_column("positions", page.positions, len(events))
+    return list(map(GroupEvent, events, positions, page.outcomes, strict=True))

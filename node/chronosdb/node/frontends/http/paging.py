@@ -5,7 +5,6 @@ A cursor holds each partition's resume point, so any node can serve the next pag
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -70,7 +69,7 @@ class Listing[Place]:
         limit: int,
     ) -> tuple[list[T], dict[int, Place | None]]:
         """Read one page, and advance `places` past it. Finished partitions are absent from them."""
-        merge = Merge(places, partial(call.retry, read), lambda: call.has_time)
+        merge = Merge(places, lambda index, at: call.retry(read, index, at), lambda: call.has_time)
         await each(places, merge.fill)
         events: list[T] = []
         nbytes = 0

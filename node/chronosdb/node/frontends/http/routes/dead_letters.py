@@ -1,15 +1,21 @@
 """Endpoints that list, retry and purge dead letters."""
 
 import re
-from array import array
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Final
 
 from msgspec import Meta
 
+from chronosdb.common.dead_letters import (
+    PAGE_LETTERS,
+    Change,
+    change_letters,
+    letter_partitions,
+    retry_selection,
+    settle_letters,
+)
 from chronosdb.common.merging import Chunk, Row
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.leaders import ListLastLetters
@@ -35,10 +41,9 @@ from chronosdb.node.frontends.http.paging import Lazy, Listing, share
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, InvalidArgument, NotFound
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX, FailureInfo, Letter, Selection, dead_letter_topic
 from chronosdb.wire.messages.base import Count
-from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 
 routes: Final = Routes("Dead letters")
 
@@ -186,13 +191,14 @@ async def _list[T](
     wanted = query.selection(call.now_ms())
     name = dead_letter_topic(topic)
     is_filtered = query.contains or wanted != Selection()
-    rows = MAX_RETRY_IDS if is_filtered else min(MAX_RETRY_IDS, share(query.limit, partitions)[0])
+    rows = PAGE_LETTERS if is_filtered else min(PAGE_LETTERS, share(query.limit, partitions)[0])
 
     async def read(partition: int, position: int | None) -> Chunk[int, Lazy[T]]:
-        if query.newest_first:
-            page = await call.session.on_leader(ListLastLetters(name, partition, position, rows))
-        else:
-            page = await _read(call, topic, partition, position, rows)
+        page = await call.session.on_leader(
+            ListLastLetters(name, partition, position, rows)
+            if query.newest_first
+            else m.ListDeadLetters(0, name, partition, position or 0, rows)
+        )
         chunk = Chunk[int, Lazy[T]](deque(), page.next)
         letters = wanted.of(page)
         with_text = set(await matching_rows(letters[0].batch, query.contains) if letters else ())
@@ -218,9 +224,9 @@ async def retry_dead_letters(call: Call, topic: Name, body: LetterSelection) -> 
     call.require(Action.PUBLISH, topic.removesuffix(SUFFIX))
 
     async def retry(partition: int, letters: list[Letter]) -> int:
-        ids = [letter.id for letter in letters]
-        extent = [(partition, letters[0].position, letters[-1].position + 1)]
-        return (await call.session.retry_dead_letters(topic, ids=ids, remaining=extent)).skipped
+        ids, extent = retry_selection(partition, letters)
+        done = await call.session.retry_dead_letters(topic, ids=ids, remaining=extent)
+        return len(letters) - done.skipped
 
     return await _change(call, topic, body, retry)
 
@@ -228,25 +234,14 @@ async def retry_dead_letters(call: Call, topic: Name, body: LetterSelection) -> 
 @routes.post(_LETTERS + "/purge")
 async def purge_dead_letters(call: Call, topic: Name, body: LetterSelection) -> Affected:
     """Discard dead letters."""
-
-    async def purge(partition: int, letters: list[Letter]) -> int:
-        runs = array("q", (letter.position + end for letter in letters for end in (0, 1)))
-        name = dead_letter_topic(topic)
-        await call.session.on_leader(
-            m.SettleDeadLetters(0, name, partition, memoryview(bytes(runs)), "purged")
-        )
-        return 0
-
-    return await _change(call, topic, body, purge)
+    purge = partial(settle_letters, call.session.on_leader, topic, "purged")
+    return await _change(call, topic, body, purge, joined=True)
 
 
 async def _change(
-    call: Call,
-    topic: str,
-    selection: LetterSelection,
-    change: Callable[[int, list[Letter]], Awaitable[int]],
+    call: Call, topic: str, selection: LetterSelection, change: Change, *, joined: bool = False
 ) -> Affected:
-    """Pass the selected letters, page by page, to `change`, which returns how many it skipped."""
+    """Pass the selected letters to `change`, for as long as the request has time."""
     call.require(Action.CHANGE, dead_letter_topic(topic))
     partitions = await _partitions(call, topic)
     result = Affected()
@@ -260,18 +255,18 @@ async def _change(
         origin = letter.group, letter.original_id
         return letter.failed_ms >= began_ms and (bool(cursor) or origin in changed)
 
-    async def step(partition: int, position: int | None) -> int | None:
-        page = await _read(call, topic, partition, position, MAX_RETRY_IDS)
-        letters = [letter for letter in wanted.of(page) if not may_have_failed_again(letter)]
-        skipped = 0
-        if letters and not selection.dry_run:
-            changed.update((letter.group, letter.original_id) for letter in letters)
-            skipped = await call.retry(change, partition, letters)
-        result.count += len(letters) - skipped
-        result.skipped += skipped
-        return page.next
+    async def change_page(partition: int, page: list[Letter]) -> int:
+        letters = [letter for letter in page if not may_have_failed_again(letter)]
+        if not letters or selection.dry_run:
+            return len(letters)
+        changed.update((letter.group, letter.original_id) for letter in letters)
+        count = await call.retry(change, partition, letters)
+        result.skipped += len(letters) - count
+        return count
 
-    rest = await _LISTING.walk(call, partitions, step, cursor)
+    walk = partial(_LISTING.walk, call, partitions, cursor=cursor)
+    send = call.session.on_leader
+    result.count, rest = await change_letters(send, walk, topic, wanted, change_page, joined=joined)
     result.stop_at(rest and f"{began_ms}.{rest}")
     return result
 
@@ -284,19 +279,10 @@ def _continued(cursor: str) -> tuple[int, str]:
 
 
 async def _partitions(call: Call, topic: str) -> range:
-    """Return the partitions of the dead-letter topic, which exists only after its first letter."""
-    with suppress(NotFound):
-        return await call.partitions(Action.READ, dead_letter_topic(topic))
-    with suppress(AuthError):
-        await call.session.describe_topic(topic.removesuffix(SUFFIX))
-    return range(0)
-
-
-async def _read(
-    call: Call, topic: str, partition: int, position: int | None, limit: int
-) -> m.DeadLettersPage:
-    name = dead_letter_topic(topic)
-    return await call.session.on_leader(m.ListDeadLetters(0, name, partition, position or 0, limit))
+    call.require(Action.READ, dead_letter_topic(topic))
+    return await letter_partitions(
+        lambda name: call.retry(call.session.count_partitions, name), topic
+    )
 
 
 def _converted(letter: Letter, partition: int, max_payload: int) -> DeadLetter:
