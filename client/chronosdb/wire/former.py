@@ -12,7 +12,10 @@ type _Any = m.Call[Any]
 
 #: The requests that `current_request` translates.
 FORMER_REQUESTS: Final[frozenset[type[_Any]]] = frozenset(
-    kind for kind in get_args(m.ClientMessage) if kind.__module__ == m.Change.__module__
+    kind
+    for kind in get_args(m.ClientMessage)
+    if kind.__module__ == m.Change.__module__
+    and not issubclass(kind, m.Replace | m.RestoreCancelled)
 )
 _WITHDRAWALS: Final = {one.reach: one for one in (m.Withdraw, m.WithdrawRetries, m.WithdrawRunning)}
 _BULK_WITHDRAWALS: Final = {

@@ -1,13 +1,44 @@
-"""The requests of 0.12.0 that those with a `Selector` have replaced; see `wire/former.py`."""
+"""The requests of 0.12.0 that this release has replaced; see `wire/former.py`."""
 
 from typing import Annotated, ClassVar
 
-from msgspec import Meta
+from msgspec import Meta, field
 
-from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
-from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Key, Millis, PartitionRequest
+from chronosdb.wire.limits import (
+    MAX_DELAY_MS,
+    MAX_MESSAGE_ID_BYTES,
+    MAX_META_BYTES,
+    MAX_TIME_MS,
+    MIN_TIME_MS,
+)
+from chronosdb.wire.messages.base import (
+    Answer,
+    ChosenOf,
+    Count,
+    Key,
+    Millis,
+    Name,
+    PartitionRequest,
+)
 from chronosdb.wire.messages.consuming import Label
-from chronosdb.wire.messages.pending import CancelId, Changed, Counted, PageRows, PendingPage, Place
+from chronosdb.wire.messages.events import (
+    MAX_GUARD_IDS,
+    Acks,
+    EventId,
+    Published,
+    RequestToken,
+    Waited,
+)
+from chronosdb.wire.messages.pending import (
+    CancelId,
+    Changed,
+    Counted,
+    PageRows,
+    PendingPage,
+    Place,
+    Restored,
+)
+from chronosdb.wire.messages.replay import ReplayPlace
 from chronosdb.wire.messages.selecting import CancelledEvents, CancelPlace, Reach, TaskName
 from chronosdb.wire.messages.stories import RawId
 
@@ -194,3 +225,104 @@ class CancelByTask(PartitionRequest[CancelledEvents], frozen=True, array_like=Tr
     reach: Reach
     #: As in `WithdrawRunning`.
     user: Label = ""
+
+
+class Replace(PartitionRequest[Published], frozen=True, array_like=True, tag=140):
+    """Store a batch, and atomically cancel the pending events that have the same ids."""
+
+    when_busy = "waits"
+    effort = 3
+    large = True
+
+    batch: memoryview
+    token: RequestToken
+    acks: Acks | None = None
+    partitions: ChosenOf = 0
+
+
+class Debounce(Replace, frozen=True, array_like=True, tag=144):
+    """A `Replace` whose events, and their later replacements, are due within `max_wait_ms`."""
+
+    max_wait_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] = 1
+
+
+class KeepPending(Replace, frozen=True, array_like=True, tag=145):
+    """Store those events of a batch whose ids are not pending. The others are duplicates."""
+
+
+class ReplaceUnstarted(Replace, frozen=True, array_like=True, tag=520):
+    """A `Replace` that also withdraws earlier events from the groups that have not started them.
+
+    Without `waited_ms`, it withdraws all that wait or retry. Otherwise the call was made that long
+    ago, and it withdraws only an event that was pending then. A `max_wait_ms` of 0 is no limit.
+    """
+
+    effort = 12
+
+    waited_ms: Waited | None = None
+    max_wait_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
+
+
+class KeepUnstarted(Replace, frozen=True, array_like=True, tag=521):
+    """A `KeepPending` that also keeps an event which has fired, and waits in every group.
+
+    With `waited_ms`, it does so only if the event was pending that long ago. With `is_job`, only the
+    group of typed tasks counts, in which the event may also wait for a retry.
+    """
+
+    effort = 12
+
+    waited_ms: Waited | None = None
+    is_job: bool = False
+
+
+class PublishJob(Replace, frozen=True, array_like=True, tag=9):
+    """A `Publish` in which an id is free again once its typed task's job has ended without success."""
+
+    level = 10
+    needs_finalized = False
+
+
+class GuardedReplace(Replace, frozen=True, array_like=True, tag=522):
+    """A `Replace` of one event, which fails with a conflict unless its conditions hold.
+
+    A pending event with the id must have the same key and all of `headers`, which are encoded like
+    an event's. If `headers` is None, no event with the id may be pending. None of the (topic, id)
+    pairs in `absent` may be pending.
+    """
+
+    headers: Annotated[bytes, Meta(max_length=MAX_META_BYTES)] | None = None
+    absent: Annotated[list[tuple[Name, EventId]], Meta(max_length=MAX_GUARD_IDS)] = field(
+        default_factory=list
+    )
+
+
+class RestoreCancelled(PartitionRequest[Restored], frozen=True, array_like=True, tag=345):
+    """Publish again a page of the events that were cancelled in [since_ms, until_ms).
+
+    Events whose due time has passed are included only with `overdue`. Each page needs a new
+    `token`. A repeated request with the same token gets the counts of the first.
+    """
+
+    when_busy = "follows"
+
+    since_ms: Millis
+    until_ms: Millis
+    start_ms: Millis
+    end_ms: Millis
+    key: Key | None
+    overdue: bool
+    dry_run: bool
+    after: ReplayPlace | None
+    token: RequestToken
+
+    @property
+    def has_filter(self) -> bool:
+        """Whether it selects by key or due time, which erased and deleted events do not have."""
+        return self.key is not None or self.start_ms > MIN_TIME_MS or self.end_ms <= MAX_TIME_MS
+
+
+class UndoCancel(RestoreCancelled, frozen=True, array_like=True, tag=347):
+    """Restore the events of one bulk cancel, except those that were cancelled again since."""
+
+    cancel_id: CancelId
