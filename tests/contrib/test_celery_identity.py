@@ -107,7 +107,7 @@ def test_a_delayed_task_is_sent_in_one_request(db, name, remind, requests, optio
         remind.apply_async(countdown=3600, task_id=task_id, priority=priority)
     requests.clear()
     remind.app.send_task("remind", countdown=3600, **options)
-    assert requests == ["GuardedReplace"]
+    assert requests == ["ReuseIds"]
     assert db.count_pending(f"{name}.celery") == (1 if options.get("task_id") == "own" else 2)
 
 

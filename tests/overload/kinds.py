@@ -46,7 +46,7 @@ STORING = {
     "KeepPending": _replace(m.KeepPending),
     "ReplaceUnstarted": _replace(m.ReplaceUnstarted),
     "KeepUnstarted": _replace(m.KeepUnstarted),
-    "PublishJob": _replace(m.PublishJob),
+    "ReuseIds": _replace(m.ReuseIds, if_pending="compare", is_job=True),
     "GuardedReplace": _replace(m.GuardedReplace),
     "Transact": lambda topic, name: m.Transact(0, name.encode(), _effects(topic, name)),
 }

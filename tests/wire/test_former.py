@@ -13,6 +13,13 @@ from chronosdb.wire.batch import NOW
 from chronosdb.wire.limits import OLDEST_LEVEL
 from chronosdb.wire.messages.selecting import Reach
 
+PLACE = m.ReplayPlace(9, 5, 0)
+BATCH = memoryview(b"batch")
+
+
+def reuse(**fields):
+    return m.ReuseIds(3, "t", 1, BATCH, bytes(16), 2, 4, **fields)
+
 
 def requests():
     for reach, offset in product(get_args(Reach), (None, 0)):
@@ -30,6 +37,15 @@ def requests():
             yield m.ListEvents(3, "t", 1, many, (5, 6), 9, 100)
             yield m.CountEvents(3, "t", 1, many, task and (5, 6))
             yield RescheduleEvents("t", 1, many, (5, 6), 9, 30)
+    many = m.Selector(key=b"k", start_ms=10, end_ms=20)
+    for cancel_id in (None, "a" * 32):
+        yield m.RestoreEvents(3, "t", 1, many, 1, 2, True, False, PLACE, bytes(16), cancel_id)
+    yield reuse(guard=m.Conditions(b"h", [("u", b"a")]))
+    for reach in ({}, {"until": "started"}, {"waited_ms": 0}, {"waited_ms": 300}):
+        yield reuse(**reach)
+        yield reuse(**reach, max_wait_ms=7)
+        yield reuse(**reach, if_pending="keep")
+    yield reuse(if_pending="keep", until="started", is_job=True)
 
 
 @pytest.mark.parametrize("new", list(requests()))
@@ -37,6 +53,11 @@ def test_a_request_is_the_same_after_both_translations(new):
     old = former_messages.former_request(new)
     assert old.level == OLDEST_LEVEL
     assert former_messages.current_request(old) == new
+
+
+def test_a_job_is_a_plain_publish_to_the_previous_release():
+    job = reuse(if_pending="compare", is_job=True)
+    assert former.former_request(job) == m.Publish(3, "t", 1, BATCH, 2, 4)
 
 
 def test_every_former_request_is_covered():

@@ -904,7 +904,8 @@ class Client:
         """
         if overdue not in (None, *OVERDUE_CHOICES):
             raise InvalidArgument(f'overdue must be "deliver" or "skip", not {overdue!r}')
-        kind = bulk.restore_request(cancel_id)
+        # None and "" are errors: a lost id must not restore everything.
+        checked_id = None if cancel_id is ... else bulk.check_cancel_id(cancel_id)
         selector = self._selector(topic, start, end, key)
         since_ms = None if since is None else time_ms("since", since, self._seams.now_ms)
         until_ms = None if until is None else time_ms("until", until, self._seams.now_ms)
@@ -913,7 +914,7 @@ class Client:
             partial(walk, self._topics, topic, is_dry=bool(dry_run)),
             topic,
             selector,
-            kind=kind,
+            cancel_id=checked_id,
             since_ms=since_ms,
             until_ms=until_ms,
             overdue=overdue,

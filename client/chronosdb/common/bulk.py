@@ -7,9 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import batched
-from types import EllipsisType
 from typing import Any, Final, Literal, TypeAlias, get_args
 
 import msgspec
@@ -98,16 +96,6 @@ def check_cancel_id(cancel_id: object) -> str:
             f"a cancel id is the 32 hexadecimal digits that a bulk cancel returned, not {cancel_id!r:.50}"
         )
     return cancel_id
-
-
-def restore_request(cancel_id: str | EllipsisType | None) -> Callable[..., m.RestoreCancelled]:
-    """Return the constructor of a restore's requests.
-
-    `...` means that no id was given. None and "" are errors: a lost id must not restore everything.
-    """
-    if cancel_id is ...:
-        return m.RestoreCancelled
-    return partial(m.UndoCancel, cancel_id=check_cancel_id(cancel_id))
 
 
 def _add_page(result: RestoreResult, page: m.Restored) -> RestoreResult:
@@ -210,7 +198,7 @@ async def restore(
     topic: str,
     selector: m.Selector,
     *,
-    kind: Callable[..., m.RestoreCancelled],
+    cancel_id: str | None,
     since_ms: int | None,
     until_ms: int | None,
     overdue: Overdue | None,
@@ -218,7 +206,7 @@ async def restore(
     new_token: Callable[[], bytes],
     progress: Callable[[int], object] | None = None,
 ) -> tuple[RestoreResult, str | None]:
-    """Restore the selected events that were cancelled in a period; see `restore_request` for `kind`.
+    """Restore the selected events that were cancelled in a period, and by `cancel_id` if given.
 
     Return the outcome and the walk's cursor.
     """
@@ -229,14 +217,16 @@ async def restore(
     async def run(
         *, with_overdue: bool, is_check: bool = False
     ) -> tuple[RestoreResult, str | None]:
-        criteria = selector.start_ms, selector.end_ms, selector.key
-        fields = since_ms, until_ms, *criteria, with_overdue, dry_run or is_check
+        fields = selector, since_ms, until_ms, with_overdue, dry_run or is_check
         tokens = defaultdict[int, bytes](new_token)
         result = RestoreResult()
 
         async def step(partition: int, after: m.ReplayPlace | None) -> Any:
             nonlocal result
-            page = await send(kind(0, topic, partition, *fields, after, tokens[partition]))
+            token = tokens[partition]
+            page = await send(
+                m.RestoreEvents(0, topic, partition, *fields, after, token, cancel_id)
+            )
             result = _add_page(result, page)
             # The next page needs a new token. Only a retry of this page may repeat it.
             del tokens[partition]

@@ -13,6 +13,7 @@ from chronosdb.wire.limits import MAX_DELAY_MS
 #: If a call has waited this long to be sent, its request says so. The node then judges which events
 #: were pending as of the time of the call.
 LATE_CALL_MS: Final = 250
+_VERBS: Final = {"replace": Verb.REPLACE, "keep": Verb.KEEP, "compare": Verb.PUBLISH}
 
 
 class JobSend(NamedTuple):
@@ -39,18 +40,12 @@ class Reuse(NamedTuple):
     send: bytes = b""
 
     @classmethod
-    def of(cls, request: m.Replace, now_ms: int = 0) -> Reuse:
+    def of(cls, request: m.ReuseIds, now_ms: int = 0) -> Reuse:
         """Return the options that a request carries. `now_ms` is needed if it has `waited_ms`."""
-        if isinstance(request, m.PublishJob):
-            return cls(Verb.PUBLISH, is_job=True)
-        if isinstance(request, m.Debounce):
-            return cls(Verb.REPLACE, request.max_wait_ms)
-        if not isinstance(request, m.ReplaceUnstarted | m.KeepUnstarted):
-            return KEEP if isinstance(request, m.KeepPending) else REPLACE
-        called_ms = UNTIL_STARTED if request.waited_ms is None else now_ms - request.waited_ms
-        if isinstance(request, m.KeepUnstarted):
-            return cls(Verb.KEEP, called_ms=called_ms, is_job=request.is_job)
-        return cls(Verb.REPLACE, request.max_wait_ms, called_ms)
+        called_ms = 0 if request.waited_ms is None else now_ms - request.waited_ms
+        if request.until == "started":
+            called_ms = UNTIL_STARTED
+        return cls(_VERBS[request.if_pending], request.max_wait_ms, called_ms, request.is_job)
 
     @property
     def keeps(self) -> bool:
@@ -62,27 +57,20 @@ class Reuse(NamedTuple):
         """The options besides the verb."""
         return Terms(self.max_wait_ms, self.called_ms, self.is_job, self.send)
 
-    @property
-    def request(self) -> Callable[..., m.Replace]:
-        """The constructor of its request, which takes the fields of a `Replace`."""
-        if self.verb == Verb.PUBLISH:
-            return m.PublishJob
-        if self.terms.until_started:
-            return self._unstarted_request(None)
-        if self.max_wait_ms:
-            return partial(m.Debounce, max_wait_ms=self.max_wait_ms)
-        return m.KeepPending if self.keeps else m.Replace
-
-    def request_after(self, waited_ms: int) -> Callable[..., m.Replace]:
+    def request_after(self, waited_ms: int) -> Callable[..., m.ReuseIds]:
         """Return the constructor of the request for a call that was made `waited_ms` ago."""
-        if waited_ms < LATE_CALL_MS or self.terms.until_started or self.verb == Verb.PUBLISH:
-            return self.request
-        return self._unstarted_request(min(waited_ms, MAX_DELAY_MS))
-
-    def _unstarted_request(self, waited_ms: int | None) -> Callable[..., m.Replace]:
-        if self.keeps:
-            return partial(m.KeepUnstarted, waited_ms=waited_ms, is_job=self.is_job)
-        return partial(m.ReplaceUnstarted, waited_ms=waited_ms, max_wait_ms=self.max_wait_ms)
+        if self.verb == Verb.PUBLISH:
+            return partial(m.ReuseIds, if_pending="compare", is_job=True)
+        until_started = self.called_ms == UNTIL_STARTED
+        is_late = waited_ms >= LATE_CALL_MS and not until_started
+        return partial(
+            m.ReuseIds,
+            if_pending="keep" if self.keeps else "replace",
+            until="started" if until_started else "due",
+            waited_ms=min(waited_ms, MAX_DELAY_MS) if is_late else None,
+            max_wait_ms=self.max_wait_ms,
+            is_job=self.is_job and self.keeps and (until_started or is_late),
+        )
 
     def missing_id(self, events: str = "the event") -> InvalidArgument:
         """Return the error for events that have no id."""

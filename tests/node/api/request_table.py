@@ -29,7 +29,11 @@ REQUESTS = [
         "publish topic idle, change topic idle, read topic idle, read topic t",
     ),
     (m.PublishInOrder(0, "idle", 0, BATCH), "publish topic idle"),
-    (m.PublishJob(0, "idle", 0, BATCH, b"j" * 16), "publish topic idle"),
+    (m.ReuseIds(0, "idle", 0, BATCH, b"i" * 16), "publish topic idle, change topic idle"),
+    (
+        m.ReuseIds(0, "idle", 0, BATCH, b"j" * 16, if_pending="compare", is_job=True),
+        "publish topic idle",
+    ),
     (m.LocateJob(0, "idle", 0, bytes(16)), "read topic idle"),
     (m.KeepPending(0, "idle", 0, BATCH, b"k" * 16), "publish topic idle"),
     (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
@@ -62,6 +66,10 @@ REQUESTS = [
     ),
     (
         m.UndoCancel(0, "idle", 0, 0, 1, 0, 1, None, False, False, None, bytes(16), "a" * 32),
+        "change topic idle",
+    ),
+    (
+        m.RestoreEvents(0, "idle", 0, m.Selector(), 0, 1, False, False, None, bytes(16)),
         "change topic idle",
     ),
     (m.GetStory(0, "idle", 0, b"a"), "read topic idle"),

@@ -75,22 +75,6 @@ def test_every_argument_has_a_schema_field_that_validates_it():
         )
 
 
-def test_the_variants_of_a_request_keep_their_names_in_denials_and_the_audit_log():
-    names = {(one.schema, name.removeprefix("submit_")) for name, one in OPERATIONS.items()}
-    variants = m.Publish | m.Replace
-    assert {(kind, name) for kind, name in names if issubclass(kind, variants)} == {
-        (m.Publish, "publish"),
-        (m.PublishInOrder, "in_order"),
-        (m.Replace, "replace"),
-        (m.Debounce, "debounce"),
-        (m.KeepPending, "keep_pending"),
-        (m.ReplaceUnstarted, "replace_unstarted"),
-        (m.KeepUnstarted, "keep_unstarted"),
-        (m.GuardedReplace, "guarded"),
-        (m.PublishJob, "job"),
-    }
-
-
 async def test_a_denied_request_has_no_effect(autojump_clock):
     async with topic_broker(autojump_clock) as (node, admin):
         await admin.create_topic("idle")

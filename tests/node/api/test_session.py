@@ -111,7 +111,7 @@ async def test_arguments_are_checked_against_the_protocol_bounds(node):
         "due_ms": lambda: session.on_leader(m.ChangeEvent(0, "t", 0, m.Selector(b"a"), -(2**70))),
         "name": lambda: session.create_topic("a b", 1, {}),
         "limit": lambda: session.on_leader(m.ListEvents(0, "t", 0, m.Selector(), None, limit=0)),
-        "request": lambda: session.subscribe(m.Subscribe(0, 1, "t", "g", "odd", "latest", 1)),
+        "mode": lambda: session.subscribe(m.Subscribe(0, 1, "t", "g", "odd", "latest", 1)),
     }.items():
         with pytest.raises(InvalidArgument, match=f"invalid {argument}:"):
             await call()

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from chronosdb.client import CancelPeriod
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import InvalidArgument
@@ -52,6 +53,19 @@ async def test_http_selects_events_during_an_upgrade(autojump_clock):
         assert (await api.post("/topics/t/cancel", all=True, retries=True))["count"] == 3
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("old", [NAMES, NAMES[1:], ()])
+async def test_an_undo_restores_only_its_own_cancel_during_an_upgrade(autojump_clock, old):
+    async with mixed(autojump_clock, old) as nodes, nodes.library() as db:
+        await fill(db)
+        periods = {"a": CancelPeriod(), "b": CancelPeriod()}
+        for task, period in periods.items():
+            await db.cancel_where("t", task=task, period=period)
+        assert (await db.restore_cancelled("t", cancel_id=periods["a"].cancel_id)).restored == 6
+        undone = await Api(nodes["n1"]).post("/topics/t/restore", cancel_id=periods["b"].cancel_id)
+        assert undone["count"] == 6
+
+
 async def test_a_place_finds_its_event_over_http_after_a_split(node, db):
     first = await db.publish("t", b"1", message_id="a", key="k")
     await db.publish("t", b"2", message_id="a", key="k", replace=True, after="1h")
@@ -75,6 +89,8 @@ async def test_a_place_finds_its_event_over_http_after_a_split(node, db):
         (m.CancelEvents, m.Selector(offset=5), None, 9, False),
         (m.ListEvents, m.Selector(reach="queued"), None, 9),
         (m.CountEvents, m.Selector(b"a")),
+        (m.RestoreEvents, m.Selector(b"a"), 0, 1, True, False, None, bytes(16)),
+        (m.RestoreEvents, m.Selector(task="pay"), 0, 1, True, False, None, bytes(16)),
     ],
 )
 async def test_a_request_refuses_a_selector_that_it_would_not_obey(node, db, fields):

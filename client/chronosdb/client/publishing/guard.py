@@ -36,9 +36,9 @@ class Guard:
         if len(places) > MAX_GUARD_IDS:
             raise InvalidArgument(f"a guard takes at most {MAX_GUARD_IDS} ids, not {len(places)}")
         encoded = None if headers is None else encode_meta(headers)
-        self._request = partial(m.GuardedReplace, headers=encoded, absent=places)
+        self._request = partial(m.ReuseIds, guard=m.Conditions(encoded, places))
 
 
-def request_of(guard: Guard) -> Callable[..., m.Replace]:
-    """Return the constructor of a guard's request, which takes the fields of a `Replace`."""
+def request_of(guard: Guard) -> Callable[..., m.ReuseIds]:
+    """Return the constructor of a guard's request."""
     return guard._request  # noqa: SLF001 - not part of the public API

@@ -78,7 +78,7 @@ class ReusingCall(NamedTuple):
     now_ms: Callable[[], int]
     guard: Guard | None = None
 
-    def request(self) -> Callable[..., m.Replace]:
+    def request(self) -> Callable[..., m.ReuseIds]:
         """Return the constructor of the request to send now.
 
         If the call has been delayed, the request says for how long. The node then judges which

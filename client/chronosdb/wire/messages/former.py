@@ -8,8 +8,6 @@ from chronosdb.wire.limits import (
     MAX_DELAY_MS,
     MAX_MESSAGE_ID_BYTES,
     MAX_META_BYTES,
-    MAX_TIME_MS,
-    MIN_TIME_MS,
 )
 from chronosdb.wire.messages.base import (
     Answer,
@@ -266,21 +264,14 @@ class ReplaceUnstarted(Replace, frozen=True, array_like=True, tag=520):
 class KeepUnstarted(Replace, frozen=True, array_like=True, tag=521):
     """A `KeepPending` that also keeps an event which has fired, and waits in every group.
 
-    With `waited_ms`, it does so only if the event was pending that long ago. With `is_job`, only the
-    group of typed tasks counts, in which the event may also wait for a retry.
+    With `waited_ms`, it does so only if the event was pending that long ago. 0.12.0 ignores `is_job`,
+    which passes between upgraded nodes until the upgrade is finalized.
     """
 
     effort = 12
 
     waited_ms: Waited | None = None
     is_job: bool = False
-
-
-class PublishJob(Replace, frozen=True, array_like=True, tag=9):
-    """A `Publish` in which an id is free again once its typed task's job has ended without success."""
-
-    level = 10
-    needs_finalized = False
 
 
 class GuardedReplace(Replace, frozen=True, array_like=True, tag=522):
@@ -315,11 +306,6 @@ class RestoreCancelled(PartitionRequest[Restored], frozen=True, array_like=True,
     dry_run: bool
     after: ReplayPlace | None
     token: RequestToken
-
-    @property
-    def has_filter(self) -> bool:
-        """Whether it selects by key or due time, which erased and deleted events do not have."""
-        return self.key is not None or self.start_ms > MIN_TIME_MS or self.end_ms <= MAX_TIME_MS
 
 
 class UndoCancel(RestoreCancelled, frozen=True, array_like=True, tag=347):

@@ -17,8 +17,17 @@ from chronosdb.wire.messages.base import (
     Response_co,
 )
 from chronosdb.wire.messages.consuming import Label
-from chronosdb.wire.messages.events import EventId
-from chronosdb.wire.messages.pending import CancelId, Changed, Counted, PageRows, PendingPage, Place
+from chronosdb.wire.messages.events import EventId, RequestToken
+from chronosdb.wire.messages.pending import (
+    CancelId,
+    Changed,
+    Counted,
+    PageRows,
+    PendingPage,
+    Place,
+    Restored,
+)
+from chronosdb.wire.messages.replay import ReplayPlace
 
 TaskName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=MAX_TASK_CHARS)]
 #: The last state from which a cancel takes an event. Each includes those before it.
@@ -152,3 +161,27 @@ class CancelEvents(SelectingRequest[CancelledEvents], frozen=True, array_like=Tr
     cancel_id: CancelId | None = None
     #: As in `ChangeEvent`.
     user: Label = ""
+
+
+class RestoreEvents(SelectingRequest[Restored], frozen=True, array_like=True, tag=348):
+    """Publish again a page of the events that were cancelled in [since_ms, until_ms).
+
+    Events whose due time has passed are included only with `overdue`. Each page needs a new
+    `token`. A repeated request with the same token gets the counts of the first.
+    """
+
+    when_busy = "follows"
+
+    since_ms: Millis
+    until_ms: Millis
+    overdue: bool
+    dry_run: bool
+    after: ReplayPlace | None
+    token: RequestToken
+    #: Restore only the events of this bulk cancel, except those that were cancelled again since.
+    cancel_id: CancelId | None = None
+
+    @property
+    def has_filter(self) -> bool:
+        """Whether it selects by key or due time, which erased and deleted events do not have."""
+        return self.selector.key is not None or not self.selector.is_unbounded

@@ -50,7 +50,7 @@ def on_leader[Q: m.Call[Any]](
     """
     resource = on_its_group if action is Action.CONSUME else on_its_topic
 
-    @operation(action, resource, {name: kind}, audited=audited)
+    @operation(action, resource, kind, name=name, audited=audited)
     async def send(session: BaseSession, request: Any) -> Any:
         if check is not None:
             check(request)

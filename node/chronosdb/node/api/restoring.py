@@ -57,7 +57,7 @@ class Restorer:
         self._metadata = metadata
         self._locator = locator
 
-    async def restore(self, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
+    async def restore(self, leader: Partition, request: m.RestoreEvents) -> m.Restored:
         """Make a page of the events that were cancelled in a period pending again."""
         history = leader.history()
         times = leader.times
@@ -76,7 +76,7 @@ class Restorer:
         )
         start = await leader.events.in_thread(partial(first_place, history, replay, topic))
         result_id = None
-        if isinstance(request, m.UndoCancel):
+        if request.cancel_id is not None:
             result_id = cancel_results.bulk_result_id(request.cancel_id)
             if (began_ms := await leader.read(leader.stored_result, result_id)) is None:
                 return m.Restored(NO_REQUEST, m.RestoreCounts(), None, None)
@@ -87,8 +87,8 @@ class Restorer:
         at_ms = scan.at_ms
         mark = scan.mark
         has_ended = scan.has_ended
-        if request.key is not None:
-            found = await _of_key(leader, found, request.key)
+        if request.selector.key is not None:
+            found = await _of_key(leader, found, request.selector.key)
         if len(found.offsets):
             batch = await _read(leader, found.offsets)
             if batch.count < len(found.offsets):
@@ -115,7 +115,7 @@ class Restorer:
     async def _prepare(
         self,
         leader: Partition,
-        request: m.RestoreCancelled,
+        request: m.RestoreEvents,
         page: Cancels,
         events: EventBatch,
         span: slice,
@@ -133,7 +133,7 @@ class Restorer:
         # Only an undo leaves alone the events that were cancelled again.
         undone = [
             cancel_results.Cancelled(offset, batch.key(row), found.marks.item(row))
-            for row, offset in enumerate(offsets if isinstance(request, m.UndoCancel) else ())
+            for row, offset in enumerate(() if request.cancel_id is None else offsets)
         ]
         find_barred = partial(cancel_results.repeated, undone)
         barred = await leader.read(find_barred, leader.stored_results) if undone else set()
@@ -152,7 +152,7 @@ class Restorer:
     async def _outcomes(
         self,
         leader: Partition,
-        request: m.RestoreCancelled,
+        request: m.RestoreEvents,
         found: Cancels,
         batch: EventBatch,
         barred: set[int],
@@ -172,9 +172,9 @@ class Restorer:
                 return None if request.has_filter or has_moved else "erased"
             due_ms = batch.due[row]
             expires_ms = batch.expires(row)
-            if request.key is not None and request.key != batch.key(row):
+            if request.selector.key is not None and request.selector.key != batch.key(row):
                 return None
-            if not request.start_ms <= due_ms < request.end_ms:
+            if not request.selector.start_ms <= due_ms < request.selector.end_ms:
                 return None
             is_superseded = holders[row] != offsets[row]
             reasons = {

@@ -56,10 +56,7 @@ class Transactions:
         self._locator = locator
         self._now_ms = now_ms
         broker.router.serve(ForwardTransact, self._transact_here)
-        for kind in (m.Replace, m.Debounce, m.KeepPending):
-            broker.router.serve(kind, self._replace_here)
-        for kind in (m.ReplaceUnstarted, m.KeepUnstarted):
-            broker.router.serve(kind, self.reuse_fired)
+        broker.router.serve(m.ReuseIds, self._reuse_here)
         broker.relay.write_effects = superseder.write
 
     async def commit(
@@ -88,7 +85,9 @@ class Transactions:
         """Tell whether a replacement must search all partitions of a topic. Raises NotFound."""
         return self._locator.may_be_displaced(self._broker.topic(topic))
 
-    async def replace(self, leader: Partition, request: m.Replace, outcome: PublishOutcome) -> None:
+    async def replace(
+        self, leader: Partition, request: m.ReuseIds, outcome: PublishOutcome
+    ) -> None:
         """Queue a replacement. Events that are in other partitions are cancelled as its effects."""
         batch = EventBatch(request.batch)
         reuse = Reuse.of(request)
@@ -109,7 +108,7 @@ class Transactions:
         await self._flush(leader, entries)
         outcome(placement)
 
-    async def reuse_fired(self, leader: Partition, request: m.Replace) -> m.Published:
+    async def reuse_fired(self, leader: Partition, request: m.ReuseIds) -> m.Published:
         """Write a replace, a keep or a job's publish that may depend on fired events."""
         batch = EventBatch(request.batch)
         reuse = Reuse.of(request, leader.now_ms)
@@ -162,7 +161,11 @@ class Transactions:
             ForwardTransact(topic.name, index, request_id, effects)
         )
 
-    async def _replace_here(self, leader: Partition, request: m.Replace) -> m.Published:
+    async def _reuse_here(self, leader: Partition, request: m.ReuseIds) -> m.Published:
+        if request.guard is not None:
+            raise InvalidArgument("a client must send a guarded replacement to the leader itself")
+        if not request.is_plain:
+            return await self.reuse_fired(leader, request)
         done = Future[Placement | ChronosError]()
         await self.replace(leader, request, done.set)
         return encode_placement(await _in_time(done))

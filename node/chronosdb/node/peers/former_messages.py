@@ -1,4 +1,4 @@
-"""The peer messages of 0.12.0 that those with a `Selector` have replaced; see `wire/former.py`."""
+"""The peer messages of 0.12.0 that this release has replaced; see `wire/former.py`."""
 
 from typing import Annotated, Any, Final, Literal, TypeAlias
 

@@ -39,9 +39,6 @@ FIRST = Sequenced(1, 0, 0, may_start=True, digest=0)
 #: The operations that no row of `REQUESTS` reaches: what each needs, and its arguments.
 CALLS = {
     "publish": ("publish topic", ("t", 0, BATCH)),
-    "replace": ("publish topic, change topic", (m.Replace(0, "t", 0, BATCH, bytes(16)),)),
-    "debounce": ("publish topic, change topic", (m.Debounce(0, "t", 0, BATCH, bytes(16)),)),
-    "keep_pending": ("publish topic", (m.KeepPending(0, "t", 0, BATCH, bytes(16)),)),
     "get": ("read topic", (m.Get(0, "t", 0, b"a"),)),
     "reschedule_where": ("change topic", (RescheduleEvents("t", 0, m.Selector(), None, 1, 1),)),
     "read_results": ("read topic", (ReadResults("t", 0, []),)),
@@ -160,10 +157,7 @@ async def test_session_calls_on_a_node_that_forwards(autojump_clock, monkeypatch
             with closing(await service.login(Credentials(token))) as session:
                 session.forwards = True
                 try:
-                    is_reuse = issubclass(OPERATIONS[name].schema, m.Replace)
-                    method = getattr(
-                        session, name, session.reuse if is_reuse else session.on_leader
-                    )
+                    method = getattr(session, name, session.on_leader)
                     result = method(*CALLS[name][1], **KEYWORDS.get(name, {}))
                     if isawaitable(result):
                         await result

@@ -25,32 +25,36 @@ from chronosdb.wire.meta import decode_meta
 _CONCURRENT_LOOKUPS: Final = 16
 
 
-def _also(session: object, request: m.GuardedReplace, **_: object) -> tuple[Permission, ...]:
+def _also(session: object, request: m.ReuseIds, **_: object) -> tuple[Permission, ...]:
     """Return the permissions to replace an event, and to learn what the guard reveals."""
-    topics = dict.fromkeys([request.topic, *(topic for topic, _ in request.absent)])
+    assert request.guard is not None
+    topics = dict.fromkeys([request.topic, *(topic for topic, _ in request.guard.absent)])
     reads = (Permission(Action.READ, on_topic(session, topic)) for topic in topics)
     return Permission(Action.CHANGE, on_topic(session, request.topic)), *reads
 
 
 class GuardedOperations(BaseSession):
-    """The `Session` method that serves `GuardedReplace`."""
+    """The `Session` method that serves a `ReuseIds` with a guard."""
 
-    @operation(Action.PUBLISH, on_its_topic, m.GuardedReplace, _also)
-    def submit_guarded(self, request: m.GuardedReplace, *, done: Done[m.Published]) -> Work | None:
+    @operation(Action.PUBLISH, on_its_topic, m.ReuseIds, _also)
+    def submit_guarded(self, request: m.ReuseIds, *, done: Done[m.Published]) -> Work | None:
         """Queue a guarded replacement for a partition that this node leads; see `submit_publish`."""
+        request.check()
+        guard = request.guard
+        assert guard is not None
         batch = EventBatch(request.batch)
         if batch.count != 1:
             raise InvalidArgument(f"a guarded replacement has one event, not {batch.count}")
         batch.check_limits()
         self.policy.charge(1)
-        headers = None if request.headers is None else decode_meta(request.headers)
+        headers = None if guard.headers is None else decode_meta(guard.headers)
         target = request.topic, request.partition, request.partitions
 
         def submit(leader: Partition) -> None:
             outcome = partial(events.report_placement, done)
             leader.publish_guarded(batch, outcome, request.acks, request.token, headers)
 
-        unchecked = self._check_at_once(request.absent, batch.key(0))
+        unchecked = self._check_at_once(guard.absent, batch.key(0))
         if not unchecked and not self._broker.unopened(request.topic, request.partition):
             submit(self._broker.partition(*target))
             return None

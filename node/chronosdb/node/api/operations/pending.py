@@ -43,20 +43,16 @@ async def _count(_: Backend, leader: Partition, request: m.CountEvents) -> m.Cou
     return m.Counted(NO_REQUEST, page.rows.size, page.next)
 
 
-def _check_period(request: m.RestoreCancelled) -> None:
+def _check_restore(request: m.RestoreEvents) -> None:
+    request.selector.check_many()
+    if request.selector.task is not None:
+        raise InvalidArgument("a restore cannot select by task")
     if request.until_ms < request.since_ms:
         raise InvalidArgument("the period ends before it begins: until must not be before since")
 
 
-@on_leader("undo_cancel", m.UndoCancel, Action.CHANGE, audited=True, check=_check_period)
-@on_leader(
-    "restore_cancelled",
-    m.RestoreCancelled,
-    Action.CHANGE,
-    audited=True,
-    check=_check_period,
-)
-async def _restore(backend: Backend, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
+@on_leader("restore_cancelled", m.RestoreEvents, Action.CHANGE, audited=True, check=_check_restore)
+async def _restore(backend: Backend, leader: Partition, request: m.RestoreEvents) -> m.Restored:
     return await backend.restorer.restore(leader, request)
 
 

@@ -248,7 +248,7 @@ async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored
     result, cursor = await bulk.restore(
         call.session.on_leader,
         partial(_RESTORING.walk, call, partitions, cursor=body.cursor),
-        kind=bulk.restore_request(... if body.cancel_id is None else body.cancel_id),
+        cancel_id=None if body.cancel_id is None else check_cancel_id(body.cancel_id),
         since_ms=time_ms("since", body.since, now_ms, bound=True),
         until_ms=time_ms("until", body.until, now_ms, bound=True),
         topic=topic,
