@@ -168,7 +168,7 @@ def _letter(leader: Partition, position: int, event: _Event) -> Letter:
     name = text_id(page.batch.message_id(row))
     failed_ms = leader.times.to_clock(page.published_at(row))
     details = split_failure_info(page.batch.meta(row))
-    return Letter(page.batch, row, name, position, offset, failed_ms, *details)
+    return Letter(page.batch, row, name, position, offset, failed_ms, *details, None)
 
 
 def _letter_states(leader: Partition, positions: Sequence[int]) -> dict[int, str]:
