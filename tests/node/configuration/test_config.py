@@ -43,6 +43,7 @@ OTHER = {
     "tls_ca": "ca.pem",
     "tls_allow_plaintext": "true",
     "admin_token_file": "admin.token",
+    "allow_anonymous": "true",
     "webhook_allow": "https://a.example,http://*.b.example:*",
     "webhook_allow_net": "10.2.0.0/16,fd00::/8",
     "webhook_ca": "receivers.pem",

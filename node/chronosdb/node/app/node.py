@@ -12,6 +12,7 @@ import trio
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.expiry import token_notices
+from chronosdb.node.api.auth.requirement import check_is_open, remember_logins
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.kafka.placing import Placer
@@ -319,6 +320,7 @@ class Node:
             drained = trio.Event()
             ended = trio.Event()
             await mode.register_incarnation(address)
+            self._check_logins(nursery, mode)
             await nursery.start(_run_broker, broker, drained)
             await mode.start_heartbeats()
             await self._track_clock(nursery)
@@ -518,6 +520,13 @@ class Node:
             extra_metrics=extra_metrics,
         )
         await loop_lag.run()
+
+    def _check_logins(self, nursery: trio.Nursery, mode: NodeMode) -> None:
+        """Call this once the metadata is current, and before any client is served."""
+        if self._admin_token is not None:
+            nursery.start_soon(remember_logins, mode.metadata)
+        elif not self._config.allow_anonymous:
+            check_is_open(mode.metadata.view)
 
     def _authenticator(self, mode: NodeMode, backend: Backend) -> Authenticator | None:
         if self._admin_token is not None:

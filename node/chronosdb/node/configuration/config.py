@@ -162,6 +162,12 @@ class Config:
         "File with the token of the built-in user admin: at least 16 random characters, identical "
         "on all nodes. Setting it makes every client authenticate; see `chronos auth`.",
     )
+    allow_anonymous: bool = setting(
+        "false",
+        BOOLEAN,
+        "Let a store that has required logins start without admin_token_file. Any client may then "
+        "read and change everything.",
+    )
     webhook_allow: tuple[Origin, ...] = setting(
         "",
         ORIGINS,

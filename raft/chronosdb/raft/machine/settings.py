@@ -83,6 +83,8 @@ FORKED_SETTING = "forked"
 FORKED_MS_SETTING = "forked_ms"
 #: The key of `ClusterView.is_restore_paused`. Only a restore sets it.
 RESTORE_PAUSED_SETTING = "restore_paused"
+#: Present once a node has required logins.
+LOGINS_SETTING = "requires_logins"
 
 #: Cluster-wide settings. Each reader supplies its own default.
 CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
@@ -98,6 +100,7 @@ CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
         FORKED_SETTING: Bounds(0, 1),
         FORKED_MS_SETTING: Bounds(0),
         RESTORE_PAUSED_SETTING: Bounds(1, 1),
+        LOGINS_SETTING: Bounds(1, 1),
     }
 )
 

@@ -53,6 +53,7 @@ from chronosdb.raft.machine.settings import (
     FORKED_MS_SETTING,
     FORKED_SETTING,
     INSTANCE_SETTING,
+    LOGINS_SETTING,
     RESTORE_PAUSED_SETTING,
     Settings,
     frozen,
@@ -305,6 +306,8 @@ class ClusterState:
         settings.pop(RESTORE_PAUSED_SETTING, None)
         if RESTORE_PAUSED_SETTING in self._settings:
             settings[RESTORE_PAUSED_SETTING] = 1
+        if LOGINS_SETTING in self._settings:
+            settings[LOGINS_SETTING] = 1
         if settings != self._settings:
             self._settings = frozen(settings)
         return Result(Status.OK)
