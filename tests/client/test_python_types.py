@@ -45,7 +45,6 @@ async def test_an_implausible_number_warns_at_the_callers_line(chronos_broker, n
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         for call in (
-            lambda: db.publish("t", b"", at=number),
             lambda: db.publish_many("t", [Event(payload=b"", schedule_ts=number)]),
             lambda: db.cancel_where("t", start=number),
             lambda: db.schedules.preview(every=60, start=number),
@@ -53,6 +52,15 @@ async def test_an_implausible_number_warns_at_the_callers_line(chronos_broker, n
             with pytest.warns(ImplausibleTimeWarning, match="means 197") as caught:
                 await call()
             assert [warning.filename for warning in caught] == [__file__]
+
+
+@pytest.mark.parametrize("number", [60, 20300105, 203001050900])
+@pytest.mark.parametrize("name", ["at", "expires_at"])
+async def test_an_implausible_time_of_an_event_is_refused(chronos_broker, name, number) -> None:
+    async with chronos_broker.connect() as db:
+        await db.create_topic("t")
+        with pytest.raises(InvalidArgument, match="means 197"):
+            await db.publish("t", b"", **{name: number})
 
 
 async def test_small_times_under_a_virtual_clock_and_huge_bounds_do_not_warn(autojump_clock):  # noqa: ARG001

@@ -13,9 +13,9 @@ from typing import Any, Final, TypeGuard
 
 from chronosdb.common.controls import RATES, SWITCH, check_control, check_controls
 from chronosdb.common.retention import cleanup_number
-from chronosdb.common.time_warning import warn_if_implausible
+from chronosdb.common.time_warning import is_implausible, warn_if_implausible
 from chronosdb.common.webhook_credentials import check_headers, secret_bytes
-from chronosdb.wire.epoch import check_delay
+from chronosdb.wire.epoch import check_delay, format_time
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time, epoch_ms
 from chronosdb.wire.limits import (
@@ -258,6 +258,19 @@ def time_ms(what: str, time: Time, now_ms: Callable[[], int]) -> int:
     return checked
 
 
+def _new_time_ms(what: str, time: Time, now_ms: Callable[[], int]) -> int:
+    """Convert an event's own time. An implausible number would make it fire or expire at once."""
+    if isinstance(time, str):
+        return epoch_ms(time, what, now_ms=now_ms())
+    checked = epoch_ms(time, what)
+    if isinstance(time, int) and is_implausible(checked, now_ms):
+        raise InvalidArgument(
+            f"{what}={time} is read as epoch milliseconds, and means {format_time(checked)};"
+            " pass an aware datetime, or after= for a delay"
+        )
+    return checked
+
+
 def due_time(
     at: Time | None, after: Duration | None, now_ms: Callable[[], int]
 ) -> tuple[int | None, bool]:
@@ -271,7 +284,7 @@ def due_time(
     if at is not None and after is not None:
         raise TypeError("give at= or after=, not both")
     if at is not None and not is_now(at):
-        return time_ms("at", at, now_ms), False
+        return _new_time_ms("at", at, now_ms), False
     if after is None:
         return None, True
     return now_ms() + check_delay(span_ms("after", after, MAX_TIME_MS), "after", "use at="), True
@@ -291,7 +304,7 @@ def expiry_time(
     if expires_at is not None and expires_after is not None:
         raise TypeError("give expires_at= or expires_after=, not both")
     if expires_at is not None:
-        return time_ms("expires_at", expires_at, now_ms)
+        return _new_time_ms("expires_at", expires_at, now_ms)
     if expires_after is None:
         return None
     start_ms = now_ms() if due_ms is None else due_ms

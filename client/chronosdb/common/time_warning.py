@@ -14,14 +14,20 @@ class ImplausibleTimeWarning(UserWarning):
         super().__init__(message)
 
 
-def warn_if_implausible(what: str, time_ms: int, now_ms: Callable[[], int]) -> None:
-    """Warn if the time in argument `what` looks like a delay or a date instead of epoch ms.
+def is_implausible(time_ms: int, now_ms: Callable[[], int]) -> bool:
+    """Tell whether a time looks like a delay or a date instead of epoch ms.
 
     The values 0 and 1 pass, and so does any value while the clock is near 1970, as a test's may be.
     """
     if 10**12 <= time_ms < 10**13:
-        return
-    if (1 < time_ms < EPOCH_SECONDS.start or is_compact_date(time_ms)) and now_ms() > NEAR_EPOCH_MS:
+        return False
+    is_odd = 1 < time_ms < EPOCH_SECONDS.start or is_compact_date(time_ms)
+    return is_odd and now_ms() > NEAR_EPOCH_MS
+
+
+def warn_if_implausible(what: str, time_ms: int, now_ms: Callable[[], int]) -> None:
+    """Warn of an implausible time that may have been copied from a stored event."""
+    if is_implausible(time_ms, now_ms):
         # The text has only the date, so that Python shows it once for a loop over similar values.
         warnings.warn(
             f"{what} is read as epoch milliseconds, and means {format_time(time_ms).split('T')[0]};"

@@ -125,7 +125,6 @@ def test_publish_after_is_relative_to_now(chronos, broker) -> None:
     [
         (["-"], (b"-", None), "--file -"),
         (["x", "--at", "1"], (b"x", 1), ""),
-        (["x", "--at", "60"], (b"x", 60), "due at once"),
     ],
 )
 def test_publish_stores_doubtful_input(chronos, broker, *, words, stored, warning):
@@ -154,6 +153,7 @@ def test_a_non_utf8_payload_is_preserved(chronos, broker) -> None:
             ["x", "--at", "1970-01-01T00:00:00.005Z", "--after", "5s"],
             "--at and --after cannot be combined",
         ),
+        (["x", "--at", "60"], "1970"),
         (["x", "--at", "2030-01-01T00:00:00"], "has no time zone"),
         (["x", "--after", "5"], "has no unit"),
         (["x", "--meta", "novalue"], "is not NAME=VALUE"),

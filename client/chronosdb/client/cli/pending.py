@@ -24,7 +24,8 @@ from chronosdb.client.cli.get import event_as_json
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.time_options import (
     cli_bound,
-    cli_due,
+    cli_time,
+    exact,
     tz_option,
 )
 from chronosdb.client.cli.values import bytes_text, content_text, format_time, parsed_by
@@ -343,7 +344,7 @@ def _show_restored(app: App, topic: str, result: RestoreResult, *, dry_run: bool
 @click.option(
     "--at",
     "at_ms",
-    callback=parsed_by(cli_due),
+    callback=parsed_by(cli_time),
     metavar="TIME",
     help="New due time: ISO-8601 with a zone, or epoch ms.",
 )
@@ -373,7 +374,7 @@ def move(
         raise click.UsageError("Pass exactly one of --at, --after and --now.")
     after = None if after_ms is None else after_ms / 1000
     result = app.run(
-        lambda db: db.reschedule(topic, message_id, at=at_ms, after=after, key=_key(key))
+        lambda db: db.reschedule(topic, message_id, at=exact(at_ms), after=after, key=_key(key))
     )
     _report(app, topic, result, wanted={"rescheduled"})
 

@@ -13,7 +13,7 @@ from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.importing.command import check_file, publish_file
 from chronosdb.client.cli.importing.event_file import EventFile
 from chronosdb.client.cli.importing.options import ReadOptions
-from chronosdb.client.cli.time_options import cli_due, cli_time, current_zone, tz_option
+from chronosdb.client.cli.time_options import cli_time, current_zone, exact, tz_option
 from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
@@ -64,7 +64,7 @@ a pipe is published as it arrives.
 
 def _parse_due(text: str) -> int | str:
     """Parse --at. "now" is left to the node's clock, so that a repeated command is a duplicate."""
-    return text if is_now(text) else cli_due(text)
+    return text if is_now(text) else cli_time(text)
 
 
 def _parse_encoding(name: str) -> str:
@@ -320,9 +320,9 @@ def _publish_one(
             message_id=message_id,
             key=None if key is None else os.fsencode(key),
             meta=dict(meta),
-            at=at_ms,
+            at=exact(at_ms),
             after=_seconds(after_ms),
-            expires_at=expires_at_ms,
+            expires_at=exact(expires_at_ms),
             expires_after=_seconds(expires_after_ms),
             now_ms=lambda: now_ms,
         )

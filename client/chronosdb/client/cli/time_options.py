@@ -8,6 +8,7 @@ import click
 from chronosdb.client.cli.values import parsed_by
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.common.arguments import STARTS
+from chronosdb.wire.epoch import NEAR_EPOCH_MS
 from chronosdb.wire.times import MissingZone, parse_time_ms
 from chronosdb.wire.zones import parse_zone
 
@@ -51,12 +52,11 @@ def cli_time(text: str, *, bound: bool = False) -> int:
         raise MissingZone(f"{error}, or pass --tz with a zone such as Europe/Berlin") from None
 
 
-def cli_due(text: str) -> int:
-    """Parse a due time, which may also be a small number for "long ago"."""
-    if text.isascii() and text.isdigit() and len(text) < 10 and int(text) in LONG_AGO:
-        click.echo(f"warning: {LONG_AGO_WARNING}", err=True)
-        return int(text)
-    return cli_time(text)
+def exact[T](time: int | T) -> int | dt.datetime | T:
+    """Convert parsed epoch ms, so that the library does not take a date in 1970 for a mistake."""
+    if isinstance(time, int) and 1 < time < NEAR_EPOCH_MS:
+        return dt.datetime.fromtimestamp(0, dt.UTC) + dt.timedelta(milliseconds=time)
+    return time
 
 
 def cli_bound(text: str) -> int:

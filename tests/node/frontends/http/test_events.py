@@ -225,8 +225,18 @@ async def test_ids_and_keys_are_read_as_in_an_event_file(api):
         assert (await api.post("/topics/t/cancel", key=number))["count"] == 1
 
 
+@pytest.mark.parametrize("time", [{"at": None}, {"after": None}, {"at": None, "after": None}])
+async def test_a_null_due_time_is_refused(api, time):
+    assert "invalid Date" in (await api.post(EVENTS, 400, payload="", **time))["detail"]
+
+
+async def test_a_null_beside_a_real_time_is_accepted(api):
+    answer = await api.post(EVENTS, payload="", at=None, after=600)
+    assert answer["schedule_ts"] > START_MS + 599_000
+
+
 async def test_the_answer_to_a_publish_has_the_due_time(api):
-    for name, time in enumerate(({"at": LATER}, {"after": 600}, {"at": None})):
+    for name, time in enumerate(({"at": LATER}, {"after": 600}, {"at": "now", "after": None})):
         answer = await api.post(EVENTS, id=name, payload="", **time)
         assert answer["schedule_ts"] == (await api.get(f"{EVENTS}/{name}"))["schedule_ts"]
     assert (await api.post(EVENTS, id=1, payload="", after=600))["schedule_ts"] is None

@@ -29,7 +29,9 @@ async def test_all_malformed_events_are_listed(api, bad):
 @pytest.mark.long
 @everywhere
 @pytest.mark.parametrize("replace", [False, True])
-@pytest.mark.parametrize("bad", [TOO_FAR, {"after": None, "expires_at": "2001-01-01T00:00:00Z"}])
+@pytest.mark.parametrize(
+    "bad", [TOO_FAR, {"at": "now", "after": None, "expires_at": "2001-01-01Z"}]
+)
 async def test_independent_events_are_stored_in_order_beside_refused_ones(
     autojump_clock, start, replace, bad
 ):
