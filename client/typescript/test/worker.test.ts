@@ -159,7 +159,7 @@ describe("a worker", { concurrency: true }, () => {
     db.worker(topic, "g", () => opened, { timeout: "50ms", onError });
     await until(() => codes.includes("timeout"));
     await sleep(200);
-    await outcome(db, topic, "e0", "leased");
+    await outcome(db, topic, "e0", "running");
     await outcome(db, topic, "e1", "waiting");
     open();
     await outcome(db, topic, "e1", "acked");

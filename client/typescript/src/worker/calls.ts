@@ -29,7 +29,7 @@ interface Host {
   progress: Progress;
   group: Group;
   settle(lease: Lease, verdict: Verdict): void;
-  /** Called whenever `running` or `unsettled` has decreased. */
+  /** Called whenever `running` or `unsettled` has decreased, or a call has timed out. */
   onProgress(): void;
 }
 
@@ -63,6 +63,12 @@ export class Calls {
   get unsettled(): boolean {
     for (const call of this.#calls.values()) if (!call.isSettled) return true;
     return false;
+  }
+
+  /** Whether every running call has been aborted. */
+  get areAllAborted(): boolean {
+    for (const call of this.#calls.values()) if (!call.verdict) return false;
+    return true;
   }
 
   /** Whether a call is running that must run alone. */
@@ -159,6 +165,7 @@ export class Calls {
     );
     const waitMs = Math.max(this.#host.timeoutMs, OVERDUE_MS);
     this.#end(lease, call, { nack: { reason, error_type: "TimeoutError" } }, error, waitMs);
+    this.#host.onProgress();
   }
 
   /** Abort a running call, and settle its event when it has returned or has had `waitMs`. */

@@ -156,7 +156,7 @@ export class Worker {
    */
   #checkStuck(): number {
     const { concurrency, stuckMs, stopsIfStuck, report } = this.#options;
-    if (this.#calls.running < concurrency || this.#calls.unsettled) return Infinity;
+    if (this.#calls.running < concurrency || !this.#calls.areAllAborted) return Infinity;
     const { timedOutAt } = this.#calls;
     if (performance.now() < timedOutAt + stuckMs) return timedOutAt + stuckMs;
     const problem = `all ${concurrency} places hold calls that ignore their timeout`;
