@@ -104,6 +104,8 @@ class _Fleet:
         if self._world.seed % 5 == 4:
             self._late = self._world.rng("late founder").choice(founders)
             self._world.trace.fault("founder late", self._late.name)
+            for one in founders:
+                one.settings["bootstrap"] = "majority"
         await self.start([one for one in founders if one is not self._late])
 
     async def start_late_founder(self):

@@ -77,9 +77,9 @@ async def test_a_former_peer_does_not_stop_a_cluster_that_is_new_on_purpose(cloc
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("bootstrap", "serving"), [("majority", 2), ("all", 0)])
-async def test_two_empty_nodes_found_a_cluster_only_by_majority(clock, bootstrap, serving):
-    async with cluster(clock, bootstrap=bootstrap) as nodes:
+@pytest.mark.parametrize(("settings", "serving"), [({"bootstrap": "majority"}, 2), ({}, 0)])
+async def test_two_empty_nodes_found_a_cluster_only_by_majority(clock, settings, serving):
+    async with cluster(clock, **settings) as nodes:
         await nodes["n1"].kill()
         for name in ("n2", "n3"):
             await empty(nodes[name])

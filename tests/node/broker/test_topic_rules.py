@@ -110,7 +110,7 @@ def test_a_standalone_node_rejects_replication(setting: str) -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("autojump_clock")
 async def test_a_founder_that_starts_late_gets_the_third_replica():
-    async with unstarted_cluster() as nodes:
+    async with unstarted_cluster(bootstrap="majority") as nodes:
         *early, late = nodes.nodes.values()
         for node in early:
             node.launch()

@@ -96,7 +96,7 @@ OTHER = {
     "workers_http": "direct",
     "advertise": "db1.example:9000",
     "initial_cluster": "n1=10.0.0.1:9001,n2=[fd00::2]:9001",
-    "bootstrap": "all",
+    "bootstrap": "never",
     "join": "n1=10.0.0.1:9001",
     "cluster_name": "blue",
     "cluster_secret_file": "/etc/chronos/secret",

@@ -49,7 +49,7 @@ def test_a_new_topic_setting_needs_a_level_that_is_not_released():
 @pytest.mark.long
 @pytest.mark.usefixtures("clock")
 async def test_a_new_cluster_starts_finalized_and_refuses_an_old_peer(caplog):
-    async with unstarted_cluster(*NAMES) as nodes:
+    async with unstarted_cluster(*NAMES, bootstrap="majority") as nodes:
         install(nodes["n3"], OLDEST_LEVEL)
         nodes["n1"].launch()
         await nodes["n2"].start()

@@ -517,7 +517,7 @@ class Config:
         "directory. If this and join are empty, the node is standalone.",
     )
     bootstrap: Literal["majority", "all", "never"] = setting(
-        "majority",
+        "all",
         choice("majority", "all", "never"),
         "When an empty data directory founds a cluster. majority or all: once so many nodes of "
         "initial_cluster are connected. never: the node refuses to start, also if standalone, "
