@@ -176,6 +176,7 @@ _FROM_CLIENT = (
     m.UpdateGroup(1, "orders", "billing", {"rate": 2.5, "concurrency": 4}, ["max_attempts"]),
     m.ListDeadLetters(1, "orders.dlq", 0, 0, 100),
     m.SettleDeadLetters(1, "orders.dlq", 0, _RUNS, "redriven"),
+    m.ResolveDeadLetters(1, "orders.dlq", 0, _RUNS, "redriven"),
     m.RetryDeadLetters(1, "orders", ["pay-42"], "billing", 100, [(0, 3, 9)]),
     m.Replay(1, 3, "orders", 0, "scheduled", 0, None, b"u7", False, PLACE, 2**20),
     m.LocateReplay(1, "orders", 0, "fired", 0, PLACE),

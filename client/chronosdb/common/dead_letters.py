@@ -3,6 +3,7 @@
 A dead-letter topic is never split, so its partition count needs no second look.
 """
 
+import hashlib
 from array import array
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -11,9 +12,20 @@ from itertools import pairwise
 from typing import Final, TypeAlias
 
 from chronosdb.common.bulk import Send, Walk
+from chronosdb.wire import Row
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, NotFound
-from chronosdb.wire.letters import SUFFIX, Letter, Selection, dead_letter_topic
+from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.errors import AuthError, Conflict, NotFound
+from chronosdb.wire.letters import (
+    ORIGINAL_ID,
+    REDRIVE_PREFIX,
+    SUFFIX,
+    Letter,
+    Selection,
+    dead_letter_topic,
+    with_original_id,
+)
+from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS, LetterRange
 
 #: The letters on a page. One request can retry them all.
@@ -85,16 +97,55 @@ async def change_letters(
     return sum(counts), cursor
 
 
-async def settle_letters(
-    send: Send, topic: str, outcome: str, partition: int, letters: Sequence[Letter]
+async def resolve_letters(
+    send: Send,
+    topic: str,
+    partition: int,
+    letters: Sequence[Letter],
+    *,
+    publish: Callable[[list[Row]], Awaitable[None]] | None = None,
 ) -> int:
-    """Mark letters as "purged" or "redriven", so that they are no longer listed. Return their number."""
+    """Purge letters, or with `publish` redrive them. Count those that no other call has handled.
+
+    Below feature level 10, the node neither publishes nor counts, so that is done here.
+    """
     runs = array("q")
     for letter in letters:
         if runs and runs[-1] == letter.position:
             runs[-1] += 1
         else:
             runs.extend((letter.position, letter.position + 1))
-    raw = memoryview(runs.tobytes())
-    await send(m.SettleDeadLetters(0, dead_letter_topic(topic), partition, raw, outcome))
+    outcome = "purged" if publish is None else "redriven"
+    fields = 0, dead_letter_topic(topic), partition, memoryview(runs.tobytes()), outcome
+    try:
+        return int((await send(m.ResolveDeadLetters(*fields))).count)
+    except Conflict as error:
+        if "feature_level" not in error.details:
+            raise
+    if publish is not None and letters:
+        await publish([redriven(topic, partition, one) for one in letters])
+    await send(m.SettleDeadLetters(*fields))
     return len(letters)
+
+
+def redriven_id(topic: str, partition: int, letter: Letter) -> bytes:
+    """Return the id under which a letter is redriven, until the redrive group is reset."""
+    place = dead_letter_topic(topic), partition, letter.offset
+    origin = (*place, letter.failed_ms, letter.since_ms, letter.batch.message_id(letter.row))
+    # A stored redrive may lack this header. Hash its name too, or the same id with different content
+    # would be a conflict.
+    whole = (*origin, ORIGINAL_ID)
+    digest = hashlib.blake2b(repr(whole).encode(), digest_size=16)
+    return (REDRIVE_PREFIX + digest.hexdigest()).encode()
+
+
+def redriven(topic: str, partition: int, letter: Letter) -> Row:
+    """Return the event that redrives a letter of a dead-letter partition."""
+    due_ms = NOW
+    failure = letter.failure
+    # An event that a transaction failed to publish has no offset, and may not be due yet.
+    if failure and failure.offset < 0 and letter.failed_ms < failure.schedule_ts <= MAX_TIME_MS:
+        due_ms = failure.schedule_ts
+    meta = with_original_id(letter.meta, letter.original_id)
+    body = letter.batch.key(letter.row) or b"", meta, letter.batch.payload(letter.row)
+    return Row(redriven_id(topic, partition, letter), due_ms, *body, RELATIVE)

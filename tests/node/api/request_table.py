@@ -143,6 +143,8 @@ REQUESTS = [
     (m.DeleteGroup(0, "idle", "g"), "administer group idle g"),
     (m.ListDeadLetters(0, "t.dlq", 0, 0, 1), "read topic t.dlq"),
     (m.SettleDeadLetters(0, "t.dlq", 0, RUNS, "purged"), "change topic t.dlq"),
+    (m.ResolveDeadLetters(0, "t.dlq", 0, RUNS, "purged"), "change topic t.dlq"),
+    (m.ResolveDeadLetters(0, "t.dlq", 0, RUNS, "redriven"), "change topic t.dlq, publish topic t"),
     (m.RetryDeadLetters(0, "t", None, None, 1, None), "change topic t.dlq, publish topic t"),
     (
         m.PutSchedule(0, "s", SPEC, False),

@@ -1,10 +1,5 @@
-"""Listing, retrying, redriving (republishing) and purging of dead letters.
+"""Listing, retrying, redriving (republishing) and purging of dead letters."""
 
-A redrive republishes the event, then marks the dead letter as handled. The new event's id is
-derived from the dead letter, so repeating an interrupted redrive creates no duplicates.
-"""
-
-import hashlib
 import logging
 import math
 from collections import defaultdict
@@ -30,27 +25,22 @@ from chronosdb.common.dead_letters import (
     change_letters,
     letter_partitions,
     read_letters,
+    resolve_letters,
     retry_selection,
-    settle_letters,
 )
 from chronosdb.common.json_payload import decode_json
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.effects import Verb
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import MessageId, MetaValue, Time, check_message_id
 from chronosdb.wire.letters import (
-    ORIGINAL_ID,
-    REDRIVE_PREFIX,
     SUFFIX,
     FailureInfo,
     Letter,
     Selection,
     dead_letter_topic,
-    with_original_id,
 )
-from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS, LetterRange
 from chronosdb.wire.meta import decode_meta
 from chronosdb.wire.tasks import check_task
@@ -114,26 +104,6 @@ def _shown(topic: str, partition: int, stored: Letter) -> DeadLetter:
     )
 
 
-def _redriven(topic: str, partition: int, stored: Letter) -> Row:
-    """Return the event that redrives a letter of a dead-letter partition."""
-    batch = stored.batch
-    i = stored.row
-    # The id is the same for each attempt to redrive the letter, until the redrive group is reset.
-    place = dead_letter_topic(topic), partition, stored.offset
-    origin = (*place, stored.failed_ms, stored.since_ms, batch.message_id(i))
-    # A stored redrive may lack this header. Hash its name too, or the same id with different content
-    # would be a conflict.
-    whole = (*origin, ORIGINAL_ID)
-    new_id = REDRIVE_PREFIX + hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest()
-    due_ms = NOW
-    failure = stored.failure
-    # An event that a transaction failed to publish has no offset, and may not be due yet.
-    if failure and failure.offset < 0 and stored.failed_ms < failure.schedule_ts <= MAX_TIME_MS:
-        due_ms = failure.schedule_ts
-    meta = with_original_id(stored.meta, stored.original_id)
-    return Row(new_id.encode(), due_ms, batch.key(i) or b"", meta, batch.payload(i), RELATIVE)
-
-
 class _RateLimit:
     """Spaces out batches of events to keep to a rate per second; None means no limit."""
 
@@ -160,6 +130,8 @@ class DeadLetters:
     `topic` may name the original topic or its dead-letter topic, and an id may be the dead letter's
     or the original event's. Retried, redriven and purged dead letters are no longer listed. To
     restore them, call `reset_group("<topic>.dlq", "chronos.redrive", to="earliest")`.
+
+    If calls overlap, only one of them handles and counts each letter.
 
     Letters are selected by `ids`, the `group` that failed, the exact `reason`, the job's name
     `task`, and the period [since, before) in which they failed.
@@ -293,7 +265,8 @@ class DeadLetters:
         source = check_name("topic", topic).removesuffix(SUFFIX)
         wanted = self._select(ids, group, reason, before, since=since, task=task)
         read = partial(read_letters, self._cluster.call, topic, wanted, joined=rate is None)
-        settle = partial(settle_letters, self._cluster.call, topic, "redriven")
+        publish = partial(self._publish, source)
+        redrive = partial(resolve_letters, self._cluster.call, topic, publish=publish)
         has_begun = False
         count = 0
 
@@ -302,8 +275,8 @@ class DeadLetters:
             page, following = await read(partition, position or 0)
             if any(one.since_ms is None for one in page):
                 # Redrive ids depend on the group's creation time, so create the group first. A
-                # request that settles no letters does just that.
-                await settle(partition, [])
+                # request without letters does just that.
+                await redrive(partition, [])
                 page, following = await read(partition, position or 0)
             page = _events_among(page)
             if page and not has_begun:
@@ -311,10 +284,9 @@ class DeadLetters:
                 await self._warn_of_other_groups(source, page[0])
             for portion in batched(page, rate_limit.batch_size, strict=False):
                 await rate_limit.wait()
-                rate_limit.sent(len(portion))
-                await self._publish(source, [_redriven(topic, partition, one) for one in portion])
-                await settle(partition, portion)
-                count += len(portion)
+                done = await redrive(partition, portion)
+                rate_limit.sent(done)
+                count += done
             return following
 
         await walk_over(await self._partitions(topic), step, rate_limit.partitions_at_once)
@@ -341,7 +313,7 @@ class DeadLetters:
         """
         wanted = self._select(ids, group, reason, before, since=since, task=task)
         send = self._cluster.call
-        purge = partial(settle_letters, send, check_name("topic", topic), "purged")
+        purge = partial(resolve_letters, send, check_name("topic", topic))
         walk = partial(walk_over, await self._partitions(topic))
         count, _ = await change_letters(send, walk, topic, wanted, purge, joined=True)
         return count

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
-from chronosdb.node.api.access import Action
+from chronosdb.node.api.access import Action, Permission
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
@@ -33,6 +33,7 @@ def on_leader[Q: m.Call[Any]](
     action: Action,
     traffic: Traffic = SCAN,
     *,
+    also: Callable[..., tuple[Permission, ...]] | None = None,
     audited: bool | Callable[[Q], bool] = False,
     check: Callable[[Q], None] | None = None,
     is_long: Callable[[Q], bool] | None = None,
@@ -44,13 +45,14 @@ def on_leader[Q: m.Call[Any]](
         kind: The request, whose field types define the bounds.
         action: The access that it needs to its topic, or for `CONSUME`, to its group.
         traffic: The limits that apply when it is forwarded.
+        also: Returns any further permissions needed, given the session and the request.
         audited: Whether calls go to the audit log, or a function that tells which do.
         check: Raises InvalidArgument for fields that contradict each other.
         is_long: Tells which requests are forwarded as `SCAN` traffic instead.
     """
     resource = on_its_group if action is Action.CONSUME else on_its_topic
 
-    @operation(action, resource, kind, name=name, audited=audited)
+    @operation(action, resource, kind, also, name=name, audited=audited)
     async def send(session: BaseSession, request: Any) -> Any:
         if check is not None:
             check(request)

@@ -4,28 +4,25 @@ A consumer group without members, the redrive group, tracks which letters have b
 created on first use. Marking a letter writes a SETTLE record for that group, and resetting the
 group makes all letters unhandled again.
 
-The leader of a dead-letter partition first has the letters' jobs changed (`resolving.py`), and then
-marks the letters. If a job is gone, or cannot be run again in its place, a retry publishes a *copy*:
-a targeted event, which only the group that failed receives. A copy's id is derived from its letter.
-So a retry that is interrupted and repeated, or run twice at once, runs each job once.
+The leader of a dead-letter partition serves one change at a time, and gives it only the letters that
+are still open. It first has their jobs changed (`resolving.py`) or replaced (`stand_ins.py`), and then
+marks the letters. So an interrupted change loses none. The next one sees what has become of their jobs,
+and only marks those letters.
 """
 
-import hashlib
-import logging
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Final
+from typing import Final, cast
 
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.fired.resolving import resolve_jobs
+from chronosdb.node.fired.stand_ins import StandIns, by_target, partition_of_job
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import decode_runs
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES, Loaded, deliveries
@@ -33,24 +30,20 @@ from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters, RetryLetters
-from chronosdb.node.peers.task_messages import FailedJob, ResolveAction, ResolveJobs
+from chronosdb.node.peers.task_messages import FailedJob, Resolution, ResolveAction, ResolveJobs
 from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
 from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
-from chronosdb.raft import TopicInfo
 from chronosdb.sched import Grant, RunSet
 from chronosdb.sched.retry import ATTEMPTS_MAX
-from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
-from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
+from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.letters import SUFFIX, Letter, Selection, dead_letter_topic
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages import REDRIVE_GROUP
 from chronosdb.wire.messages.dead_letters import LetterRange
 from chronosdb.wire.text import text_id
-
-logger = logging.getLogger(__name__)
 
 #: Maximum number of letters per page.
 _LETTERS_MAX: Final = 256
@@ -70,6 +63,7 @@ class DeadLetters:
         self._router = broker.router
         self._consumers = consumers
         self._metadata = metadata
+        self._changing = KeyedLock[tuple[str, int]]()
         self._router.serve(RetryLetters, self._retry_page)
         self._router.serve(ResolveJobs, partial(resolve_jobs, broker, consumers))
 
@@ -133,20 +127,36 @@ class DeadLetters:
     async def settle(self, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
         """Record that letters were redriven or purged, so that they are no longer listed."""
         runs = RunSet(decode_runs(request.runs))
-        action: ResolveAction = "purged" if request.outcome == "purged" else "redriven"
-        start = 0
-        while self._has_level and (left := runs.overlaps(start, leader.end_position)):
-            page = await read_page(leader, left[0][0], min(MAX_PAGE_ROWS, left[-1][1] - left[0][0]))
-            letters = [one for one in Selection().of(page) if one.position in runs]
-            await self.resolve(leader, letters, action)
-            start = page.next or leader.end_position
-        await self._mark(leader, runs, _SETTLE_REASONS[request.outcome])
+        async with self._changing.exclusive((request.topic, request.partition)):
+            start = 0
+            while self._has_level and start < leader.end_position:
+                letters, start = await _gather_among(leader, runs, start)
+                await self.resolve(leader, letters, cast("ResolveAction", request.outcome))
+            await self._mark(leader, runs, _SETTLE_REASONS[request.outcome])
         return m.Done(NO_REQUEST)
+
+    async def redrive_or_purge(self, leader: Partition, request: m.ResolveDeadLetters) -> m.Counted:
+        """Serve a `ResolveDeadLetters`."""
+        runs = RunSet(RunSet(decode_runs(request.runs)).overlaps(0, leader.end_position))
+        change = self._purge if request.outcome == "purged" else self._redrive
+        count = 0
+        start = 0
+        async with self._changing.exclusive((request.topic, request.partition)):
+            leader = await self._with_group(leader)
+            while start < leader.end_position:
+                letters, start = await _gather_among(leader, runs, start)
+                count += await change(leader, letters) if letters else 0
+        return m.Counted(NO_REQUEST, count)
+
+    async def _with_group(self, leader: Partition) -> Partition:
+        """Create the redrive group, whose start time is part of each stand-in's id."""
+        await self._mark(leader, (), SettleReason.ACKED)
+        return self._broker.partition(leader.id.topic, leader.id.partition)
 
     async def _mark(
         self, leader: Partition, runs: Collection[Run] | RunSet, reason: SettleReason
-    ) -> int:
-        """Durably mark letters as handled, and count those that no other request has marked.
+    ) -> None:
+        """Durably mark letters as handled.
 
         Raises:
             NotLeader: another node has become the leader.
@@ -159,11 +169,10 @@ class DeadLetters:
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
             reply = Future[ChronosError | None]()
             found = self._broker.partition(topic, index)
-            count = found.deliveries.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
+            found.deliveries.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
         if (error := await reply.get()) is not None:
             raise error
         found.deliveries.spare_hook(runs)
-        return count
 
     async def _retry_page(self, leader: Partition, request: RetryLetters) -> m.DeadLettersRetried:
         """Retry the matching letters in one page of a partition."""
@@ -174,98 +183,102 @@ class DeadLetters:
             extent = [(index, runs[0][0], runs[-1][1])] if runs else []
             return m.DeadLettersRetried(NO_REQUEST, 0, 0, extent)
         start, stop = request.positions
-        settle = partial(self._mark, leader, reason=SettleReason.ACKED)
-        await settle(())  # Creates the redrive group, whose start time is part of each copy's id.
-        leader = self._broker.partition(name, index)
-        letters, start = await _gather(leader, request, start, stop)
+        wanted = Selection(None if request.ids is None else frozenset(request.ids), request.group)
+        async with self._changing.exclusive((name, index)):
+            leader = await self._with_group(leader)
+            letters, start = await _gather(leader, wanted.of, start, stop, request.limit)
+            counts = await self._retry(leader, letters)
+        remaining = [(index, start, stop)] if start < stop else []
+        return m.DeadLettersRetried(NO_REQUEST, *counts, remaining)
+
+    async def _retry(self, leader: Partition, letters: list[Letter]) -> tuple[int, int]:
+        """Retry open letters. Return how many those were, and how many stay listed."""
+        letters = await self._unsent(leader, letters, are_copies=False)
+        words = await self.resolve(leader, letters, "rerun")
+        copies = self._stand_ins(leader, are_copies=True)
+        modes = {group.group: group.mode for group in self._broker.groups(copies.source.name)}
+        unfit = [one for one in letters if words[one.position] == "unfit"]
+        # A fetch hides targeted events.
+        native = (one for one in unfit if modes.get(one.group, KAFKA_MODE) != KAFKA_MODE)
+        copied = await copies.publish(native)
+        skipped = {one.position for one in unfit} - copied
+        await self._finish(leader, [one for one in letters if one.position not in skipped], copied)
+        return len(letters) - len(skipped), len(skipped)
+
+    async def _redrive(self, leader: Partition, letters: list[Letter]) -> int:
+        letters = await self._unsent(leader, letters, are_copies=True)
+        words = await self.resolve(leader, letters, "rerun", dry_run=True)
+        failed = (one for one in letters if words[one.position] in {"done", "unfit"})
+        sent = await self._stand_ins(leader, are_copies=False).publish(failed)
+        await self._finish(leader, letters, sent)
+        return len(sent)
+
+    async def _purge(self, leader: Partition, letters: list[Letter]) -> int:
+        if leader.id.topic.removesuffix(SUFFIX) in self._metadata.view.topics:
+            letters = await self._unsent(leader, letters, are_copies=True)
+            letters = await self._unsent(leader, letters, are_copies=False)
+        words = await self.resolve(leader, letters, "purged")
+        await self._mark(leader, _runs_of(letters), SettleReason.PURGED)
+        return sum(word != "passed" for word in words.values())
+
+    async def _unsent(
+        self, leader: Partition, letters: list[Letter], *, are_copies: bool
+    ) -> list[Letter]:
+        """Finish the letters that an interrupted change has published, and return the others."""
         if not leader.outcomes.is_backfilled:
             letters = await self.unlist_repeated(leader, letters)
-        unfit = await self.resolve(leader, letters, "rerun")
-        copied = await self._copy(leader, unfit)
-        await self.resolve(leader, copied, "redriven")
-        skipped = {one.position for one in unfit} - {one.position for one in copied}
-        handled = (one.position for one in letters if one.position not in skipped)
-        retried = await settle(RunSet((at, at + 1) for at in handled))
-        remaining = [(index, start, stop)] if start < stop else []
-        return m.DeadLettersRetried(NO_REQUEST, retried, len(skipped), remaining)
+        if sent := await self._stand_ins(leader, are_copies=are_copies).find(letters):
+            await self._finish(leader, [one for one in letters if one.position in sent], sent)
+        return [one for one in letters if one.position not in sent]
+
+    async def _finish(self, leader: Partition, letters: list[Letter], replaced: set[int]) -> None:
+        """Mark letters as handled. Other events stand in for the jobs of the `replaced` positions."""
+        await self.resolve(leader, [one for one in letters if one.position in replaced], "redriven")
+        await self._mark(leader, _runs_of(letters), SettleReason.ACKED)
+
+    def _stand_ins(self, leader: Partition, *, are_copies: bool) -> StandIns:
+        source = self._broker.topic(leader.id.topic.removesuffix(SUFFIX))
+        return StandIns(self._router, leader, source, are_copies)
 
     async def unlist_repeated(self, leader: Partition, letters: Sequence[Letter]) -> list[Letter]:
         """Mark the letters of the jobs that 0.12.0 has repeated, and return the others."""
-        others = await self.resolve(leader, letters, "repeated")
-        if repeated := {one.position for one in letters} - {one.position for one in others}:
-            await self._mark(leader, RunSet((at, at + 1) for at in repeated), SettleReason.ACKED)
-        return others
+        words = await self.resolve(leader, letters, "repeated")
+        if repeated := [one for one in letters if words[one.position] != "unfit"]:
+            await self._mark(leader, _runs_of(repeated), SettleReason.ACKED)
+        return [one for one in letters if words[one.position] == "unfit"]
 
     @property
     def _has_level(self) -> bool:
         return self._broker.feature_level >= ResolveJobs.level
 
     async def resolve(
-        self, leader: Partition, letters: Sequence[Letter], action: ResolveAction
-    ) -> list[Letter]:
-        """Have the jobs of some letters changed, and return the letters whose jobs are unfit."""
+        self,
+        leader: Partition,
+        letters: Sequence[Letter],
+        action: ResolveAction,
+        *,
+        dry_run: bool = False,
+    ) -> dict[int, Resolution]:
+        """Have the jobs of some letters changed, and return the resolutions by position."""
+        words: dict[int, Resolution] = {one.position: "unfit" for one in letters}
         info = self._metadata.view.topics.get(leader.id.topic.removesuffix(SUFFIX))
         if info is None or not self._has_level:
-            return list(letters)
-        by_target = await _by_target(leader, filter(_has_job, letters), info)
-        resolved = set[int]()
+            return words
+        shares = await by_target(leader, filter(_has_job, letters), partial(partition_of_job, info))
 
         async def resolve(target: int) -> None:
-            own = by_target[target]
-            request = ResolveJobs(info.name, target, action, list(map(_job_of, own)))
+            own = shares[target]
+            request = ResolveJobs(info.name, target, action, list(map(_job_of, own)), dry_run)
+            leader.check_serving()  # The next leader may be resolving the letters.
             done = zip(own, (await self._router.call(request)).resolutions, strict=True)
-            resolved.update(letter.position for letter, word in done if word != "unfit")
+            words.update((letter.position, word) for letter, word in done)
 
-        await run_each(by_target, resolve, len(by_target))
-        return [letter for letter in letters if letter.position not in resolved]
-
-    async def _copy(self, leader: Partition, letters: Sequence[Letter]) -> list[Letter]:
-        """Copy the letters of native groups to their topic, and return those that were stored."""
-        info = self._broker.topic(leader.id.topic.removesuffix(SUFFIX))
-        modes = {group.group: group.mode for group in self._broker.groups(info.name)}
-        # A fetch hides targeted events.
-        native = (one for one in letters if modes.get(one.group, KAFKA_MODE) != KAFKA_MODE)
-        redrive = leader.groups.get(REDRIVE_GROUP)
-        copy = partial(_copy_of, leader.id.partition, redrive.since_ms if redrive else None)
-        by_target = await _by_target(leader, native, info)
-        stored: list[Letter] = []
-
-        async def publish(target: int) -> None:
-            stored.extend(await self._publish(info, target, by_target[target], copy))
-
-        await run_each(by_target, publish, len(by_target))
-        return stored
-
-    async def _publish(
-        self, info: TopicInfo, target: int, letters: list[Letter], copy: Callable[[Letter], Row]
-    ) -> list[Letter]:
-        """Publish copies in order, splitting a batch that is too large; return those stored."""
-        batch = EventBatch(encode_batch(list(map(copy, letters))))
-        try:
-            await self._router.publish(info.name, target, batch, info.partitions)
-        except InvalidArgument as error:
-            if half := len(letters) // 2:
-                first = await self._publish(info, target, letters[:half], copy)
-                return first + await self._publish(info, target, letters[half:], copy)
-            logger.warning(
-                "cannot retry dead letter %r of topic %s: %s",
-                letters[0].original_id,
-                info.name,
-                error,
-            )
-            return []
-        return letters
+        await run_each(shares, resolve, len(shares))
+        return words
 
 
-async def _by_target(
-    leader: Partition, letters: Iterable[Letter], topic: TopicInfo
-) -> dict[int, list[Letter]]:
-    by_target = defaultdict[int, list[Letter]](list)
-    for at, letter in enumerate(letters):
-        if at and not at % _LETTERS_MAX:
-            await leader.give_way()
-        by_target[_target(letter, topic)].append(letter)
-    return by_target
+def _runs_of(letters: Iterable[Letter]) -> RunSet:
+    return RunSet((one.position, one.position + 1) for one in letters)
 
 
 def _has_job(letter: Letter) -> bool:
@@ -279,20 +292,34 @@ def _job_of(letter: Letter) -> FailedJob:
     return FailedJob(letter.failure.offset, *names, min(letter.failure.attempts, ATTEMPTS_MAX))
 
 
+async def _gather_among(leader: Partition, runs: RunSet, start: int) -> tuple[list[Letter], int]:
+    """Do as `_gather` for the letters at some positions."""
+
+    def select(page: m.DeadLettersPage) -> list[Letter]:
+        return [one for one in Selection().of(page) if one.position in runs]
+
+    if not (left := runs.overlaps(start, leader.end_position)):
+        return [], leader.end_position
+    return await _gather(leader, select, left[0][0], left[-1][1], MAX_PAGE_ROWS)
+
+
 async def _gather(
-    leader: Partition, request: RetryLetters, start: int, stop: int
+    leader: Partition,
+    select: Callable[[m.DeadLettersPage], list[Letter]],
+    start: int,
+    stop: int,
+    limit: int,
 ) -> tuple[list[Letter], int]:
-    """Return the next letters that a request selects, and where to go on. A page is one step."""
-    wanted = Selection(None if request.ids is None else frozenset(request.ids), request.group)
+    """Return the next open letters that are selected, and where to go on. A page is one step."""
     found: list[Letter] = []
     nbytes = 0
     runs = 0
     for number in range(_RETRY_PAGES):
         if number:
             await leader.give_way()
-        page = await read_page(leader, start, MAX_PAGE_ROWS)
-        letters = [letter for letter in wanted.of(page) if letter.position < stop]
-        room = request.limit - len(found)
+        page = await read_page(leader, start, stop - start)
+        letters = [letter for letter in select(page) if letter.position < stop]
+        room = limit - len(found)
         start = letters[room].position if len(letters) > room else page.next or stop
         found += letters[:room]
         nbytes += len(page.batch)
@@ -370,35 +397,3 @@ def _first(limit: int, runs: Sequence[Run]) -> list[Run]:
         taken.append((start, min(stop, start + limit)))
         limit -= taken[-1][1] - start
     return taken
-
-
-def _target(letter: Letter, topic: TopicInfo) -> int:
-    """Return the partition that holds the other events with a letter's key.
-
-    Kafka producers hash keys differently, so ours decides only if the topic was created again.
-    """
-    original = letter.failure.partition if letter.failure else 0
-    if letter.failed_ms >= topic.created_ms and 0 <= original < topic.partitions:
-        name = letter.batch.key(letter.row) or letter.original_id.encode()
-        offset = max(0, letter.failure.offset) if letter.failure else 0
-        return Ancestry.of(topic).now_in(original, name, offset)
-    return partition_for(
-        letter.batch.key(letter.row), letter.original_id.encode(), topic.partitions
-    )
-
-
-def _copy_of(partition: int, since_ms: int | None, letter: Letter) -> Row:
-    """Return the targeted event that retries a letter of a dead-letter partition."""
-    batch = letter.batch
-    i = letter.row
-    name = retry_id(batch.message_id(i), (partition, letter.position, letter.failed_ms), since_ms)
-    return Row(name, NOW, batch.key(i) or b"", batch.meta(i), batch.payload(i), RELATIVE | TARGETED)
-
-
-def retry_id(letter_id: bytes, place: tuple[int, int, int], since_ms: int | None) -> bytes:
-    """Return the id of the event that retries a letter.
-
-    `place` is the letter's partition, position and time, and `since_ms` that of the redrive group.
-    """
-    origin = repr((*place, since_ms, letter_id.decode(errors="replace")))
-    return b"retry-" + hashlib.blake2b(origin.encode(), digest_size=16).hexdigest().encode()

@@ -4,7 +4,7 @@ Such a *repeat* is a plain event, which every group has received. Only its id te
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from chronosdb.node.broker.router import Router
@@ -33,12 +33,23 @@ async def find_repeated(
         for name in _repeat_ids(leader, offset, event.published_ms):
             by_target[partition_for(event.key, name, count)].append((name, offset))
     repeated = set[int]()
-    for target, left in by_target.items():
-        while names := [name for name, _ in left[:MAX_BATCH_IDS]]:
-            got = await router.call(m.GetMany(NO_REQUEST, leader.id.topic, target, names, count))
-            repeated.update(left[row][1] for row, _ in got.events)
-            del left[: got.answered]
+    for target, names in by_target.items():
+        repeated |= await find_stored(router, (leader.id.topic, target, count), names)
     return repeated
+
+
+async def find_stored(
+    router: Router, where: tuple[str, int, int], ids: Sequence[tuple[bytes, int]]
+) -> set[int]:
+    """Return the numbers that come with the known ids. `where` ends with the partition count."""
+    topic, partition, count = where
+    left = list(ids)
+    found = set[int]()
+    while names := [name for name, _ in left[:MAX_BATCH_IDS]]:
+        got = await router.call(m.GetMany(NO_REQUEST, topic, partition, names, count))
+        found.update(left[row][1] for row, _ in got.events)
+        del left[: got.answered]
+    return found
 
 
 def _repeat_ids(leader: Partition, offset: int, published_ms: int) -> Iterator[bytes]:

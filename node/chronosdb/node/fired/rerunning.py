@@ -38,10 +38,14 @@ class Rerunner(NamedTuple):
         name = quoted(text_id(request.message_id))
         if story.event.state != "fired":
             raise NotFound(f"topic {request.topic!r} has no fired event {name} at that place")
-        if not any(one.failures or one.status in failed_jobs.STATUSES for one in story.groups):
-            raise Conflict(f"job {name} has not failed: publish it under a new id to repeat it")
         failed = (one for one in story.groups if one.status in failed_jobs.STATUSES)
-        return [one.group for one in failed if await self._rerun(request, story.event, one)]
+        groups = [one.group for one in failed if await self._rerun(request, story.event, one)]
+        if not (
+            groups
+            or any(one.failures or one.status in failed_jobs.STATUSES for one in story.groups)
+        ):
+            raise Conflict(f"job {name} has not failed: publish it under a new id to repeat it")
+        return groups
 
     async def _story(self, request: RerunJob, name: bytes, offset: int | None) -> m.StoryReply:
         where = request.topic, request.partition
@@ -59,21 +63,27 @@ class Rerunner(NamedTuple):
         job = FailedJob(event.offset, original.message_id, outcome.group, letter_id, attempts)
         # A reset has made the id of its letter unknowable. A later search could find a new one.
         former = await self.letters.search(request.topic, job) if outcome.state == "skipped" else []
-        resolution = "unfit"
-        if self.broker.feature_level >= ResolveJobs.level:
-            if await self._resolve(request, "repeated", job) != "unfit":
-                return False
-            resolution = await self._resolve(request, "rerun", job)
+        has_level = self.broker.feature_level >= ResolveJobs.level
+        if has_level and await self._resolve(request, "repeated", job) != "unfit":
+            return False
+        # With a letter, this waits until that is stored. Whoever handles it decides about the job.
+        rerun = partial(self._resolve, request, "rerun", job)
+        resolution = await rerun(dry_run=bool(letter_id)) if has_level else "unfit"
         if not letter_id:
             is_copied = resolution == "unfit" and await self._copy(request, event, outcome)
             await self._unlist(request.topic, former)
             return is_copied or resolution == "done"
-        # For a job that runs again already, this only takes the letter off the list.
         letter = await find()
         ranges = letter.place and [(*letter.place, letter.place[1] + 1)]
         ids = [letter_id.decode()]
-        retried = await self.letters.retry(request.topic, ids, outcome.group, None, ranges)
-        return resolution == "done" or (resolution == "unfit" and retried.retried > 0)
+        if (await self.letters.retry(request.topic, ids, outcome.group, None, ranges)).retried:
+            return resolution != "passed"
+        story = await self._story(request, request.message_id, request.offset)
+        # Its letter may have been deleted.
+        is_left = any(
+            one.letter_id == outcome.letter_id and one.status == "failed" for one in story.groups
+        )
+        return is_left and has_level and await rerun() == "done"
 
     async def _unlist(self, topic: str, places: list[tuple[int, int]]) -> None:
         for partition, position in places:
@@ -83,8 +93,10 @@ class Rerunner(NamedTuple):
                 m.SettleDeadLetters(NO_REQUEST, *address, runs, "redriven")
             )
 
-    async def _resolve(self, request: RerunJob, action: ResolveAction, job: FailedJob) -> str:
-        change = ResolveJobs(request.topic, request.partition, action, [job])
+    async def _resolve(
+        self, request: RerunJob, action: ResolveAction, job: FailedJob, *, dry_run: bool = False
+    ) -> str:
+        change = ResolveJobs(request.topic, request.partition, action, [job], dry_run)
         return (await self.broker.router.call(change)).resolutions[0]
 
     async def _copy(self, request: RerunJob, event: m.GetReply, outcome: m.GroupOutcome) -> bool:

@@ -42,7 +42,6 @@ from chronosdb.node.peers.task_messages import (
     FailedJob,
     JobsResolved,
     Resolution,
-    ResolveAction,
     ResolveJobs,
 )
 from chronosdb.sched import RunSet
@@ -92,7 +91,7 @@ async def resolve_jobs(
     step = _STEP_RERUNS if request.action == "rerun" else _STEP_NOTES
     settled_s = trio.current_time() + _SETTLING_S
     for some in batched(placed, step, strict=False):
-        change = _Change(leader, request.action, some, resolutions)
+        change = _Change(leader, request, some, resolutions)
         with trio.move_on_at(settled_s):
             while any(map(change.is_settling, some)):
                 await trio.sleep(_LOOK_S)
@@ -132,12 +131,13 @@ class _Change:
     def __init__(
         self,
         leader: Partition,
-        action: ResolveAction,
+        request: ResolveJobs,
         placed: Sequence[_Placed],
         resolutions: list[Resolution],
     ) -> None:
         self._leader = leader
-        self._action = action
+        self._action = request.action
+        self._is_dry = request.dry_run
         self._placed = placed
         self._resolutions = resolutions
         #: By group and position: the jobs that the record changes, and their last attempts.
@@ -169,6 +169,8 @@ class _Change:
                 attempts = (mark.noted[0] for mark in marks if mark.is_failure or mark.is_rerun)
                 last = max([1, one.job.attempts, *attempts])
                 self._chosen[one.job.group][one.position] = one, last
+        if self._is_dry:
+            self._chosen.clear()
         when = staging.now_ms, staging.epoch
         parts = [self._part(name, *when) for name in self._chosen]
         return records.atomic(parts) if parts else None
@@ -217,7 +219,11 @@ class _Change:
         state = settled_state(leader, name, one.position, marks)
         if state is None:
             return "passed"
-        has_failed = status_of(leader, name, one.position, state, marks) in failed_jobs.STATUSES
+        status = status_of(leader, name, one.position, state, marks)
+        has_failed = status in failed_jobs.STATUSES
+        if self._action in {"purged", "redriven"} and state == "dead" and not has_failed:
+            # Its letter was restored, or a change was cut short. What has run again is not purged.
+            return "done" if (status, self._action) == ("purged", "redriven") else "unfit"
         if self._action != "rerun":
             return "done" if has_failed and (state == "dead" or not one.job.letter_id) else "passed"
         if not (has_failed or state == "dead"):

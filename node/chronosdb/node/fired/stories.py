@@ -20,7 +20,6 @@ from chronosdb.common.gathering import Gatherer
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
 from chronosdb.node.fired.attempts import read_attempts
-from chronosdb.node.fired.dead_letters import retry_id
 from chronosdb.node.fired.holders import Holders
 from chronosdb.node.fired.locating import Located, ids_of, in_memory, locate, readable
 from chronosdb.node.fired.outcomes import (
@@ -36,6 +35,7 @@ from chronosdb.node.fired.outcomes import (
     with_status,
 )
 from chronosdb.node.fired.running import RunningJobs
+from chronosdb.node.fired.stand_ins import retry_id
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import controls_of, in_force
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE

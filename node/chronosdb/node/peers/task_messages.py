@@ -86,6 +86,7 @@ class ResolveJobs(m.Call[JobsResolved], frozen=True, array_like=True, tag=930):
     partition: PartitionId
     action: ResolveAction
     jobs: Annotated[list[FailedJob], Meta(max_length=MAX_RESULTS)]
+    dry_run: bool = False
 
 
 class RerunJob(m.Call[m.Done], frozen=True, array_like=True, tag=932):

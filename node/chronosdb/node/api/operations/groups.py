@@ -27,6 +27,10 @@ def _publishing_to_source(_: object, topic: str, **_kwargs: object) -> tuple[Per
     return (Permission(Action.PUBLISH, Resource(Kind.TOPIC, topic.removesuffix(SUFFIX))),)
 
 
+def _redriving(session: object, request: m.ResolveDeadLetters) -> tuple[Permission, ...]:
+    return _publishing_to_source(session, request.topic) if request.outcome == "redriven" else ()
+
+
 def _reading_it(_: object, request: RerunJob) -> tuple[Permission]:
     return (Permission(Action.READ, Resource(Kind.TOPIC, request.topic)),)
 
@@ -146,3 +150,10 @@ async def _last(_: Backend, leader: Partition, request: ListLastLetters) -> m.De
 @on_leader("settle_dead_letters", m.SettleDeadLetters, Action.CHANGE, audited=True)
 async def _settle(backend: Backend, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
     return await backend.letters.settle(leader, request)
+
+
+@on_leader(
+    "resolve_dead_letters", m.ResolveDeadLetters, Action.CHANGE, also=_redriving, audited=True
+)
+async def _resolve(backend: Backend, leader: Partition, request: m.ResolveDeadLetters) -> m.Counted:
+    return await backend.letters.redrive_or_purge(leader, request)

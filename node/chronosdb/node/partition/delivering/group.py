@@ -574,11 +574,9 @@ class Group:
             self.borrowed.forget(runs)
         self._commit(runs)
 
-    def purge(self, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> int:
-        """Finish events without an ack, even if they were never delivered. Count the new ones."""
-        new = self._acked(runs, self.host.committer.end_position)
-        self._settle(new, reason, outcome)
-        return sum(stop - start for start, stop in new)
+    def purge(self, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
+        """Finish events without an ack, even if they were never delivered."""
+        self._settle(self._acked(runs, self.host.committer.end_position), reason, outcome)
 
     def skip(self, runs: Iterable[Run], reason: SettleReason) -> None:
         """Purge events in the background, unless this node is about to stop delivering."""

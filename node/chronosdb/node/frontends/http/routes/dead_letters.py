@@ -13,8 +13,8 @@ from chronosdb.common.dead_letters import (
     Change,
     change_letters,
     letter_partitions,
+    resolve_letters,
     retry_selection,
-    settle_letters,
 )
 from chronosdb.common.merging import Chunk, Row
 from chronosdb.node.api.access import Action
@@ -226,7 +226,7 @@ async def retry_dead_letters(call: Call, topic: Name, body: LetterSelection) -> 
     async def retry(partition: int, letters: list[Letter]) -> int:
         ids, extent = retry_selection(partition, letters)
         done = await call.session.retry_dead_letters(topic, ids=ids, remaining=extent)
-        return len(letters) - done.skipped
+        return done.retried
 
     return await _change(call, topic, body, retry)
 
@@ -234,7 +234,7 @@ async def retry_dead_letters(call: Call, topic: Name, body: LetterSelection) -> 
 @routes.post(_LETTERS + "/purge")
 async def purge_dead_letters(call: Call, topic: Name, body: LetterSelection) -> Affected:
     """Discard dead letters."""
-    purge = partial(settle_letters, call.session.on_leader, topic, "purged")
+    purge = partial(resolve_letters, call.session.on_leader, topic)
     return await _change(call, topic, body, purge, joined=True)
 
 
