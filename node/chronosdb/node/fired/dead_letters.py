@@ -150,7 +150,8 @@ class DeadLetters:
 
     async def _with_group(self, leader: Partition) -> Partition:
         """Create the redrive group, whose start time is part of each stand-in's id."""
-        await self._mark(leader, (), SettleReason.ACKED)
+        if REDRIVE_GROUP not in leader.groups:
+            await self._mark(leader, (), SettleReason.ACKED)
         return self._broker.partition(leader.id.topic, leader.id.partition)
 
     async def _mark(

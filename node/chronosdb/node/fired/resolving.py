@@ -91,12 +91,16 @@ async def resolve_jobs(
     step = _STEP_RERUNS if request.action == "rerun" else _STEP_NOTES
     settled_s = trio.current_time() + _SETTLING_S
     for some in batched(placed, step, strict=False):
-        change = _Change(leader, request, some, resolutions)
+        change = _Change(leader, request.action, some, resolutions)
         with trio.move_on_at(settled_s):
             while any(map(change.is_settling, some)):
                 await trio.sleep(_LOOK_S)
                 leader.check_serving()
-        await await_callback_in_time(change.submit)
+        if request.dry_run:
+            await leader.give_way()
+            await leader.read(change.decide)
+        else:
+            await await_callback_in_time(change.submit)
     return JobsResolved(resolutions)
 
 
@@ -131,13 +135,12 @@ class _Change:
     def __init__(
         self,
         leader: Partition,
-        request: ResolveJobs,
+        action: ResolveAction,
         placed: Sequence[_Placed],
         resolutions: list[Resolution],
     ) -> None:
         self._leader = leader
-        self._action = request.action
-        self._is_dry = request.dry_run
+        self._action = action
         self._placed = placed
         self._resolutions = resolutions
         #: By group and position: the jobs that the record changes, and their last attempts.
@@ -159,7 +162,8 @@ class _Change:
         is_rerun = self._action == "rerun"
         self._leader.submit(WriteProposal(self._draft, written, nbytes, is_rerun, exclusive=True))
 
-    def _draft(self, staging: Staging) -> Draft | None:
+    def decide(self) -> None:
+        """Choose the jobs to change. Call this in a proposal, or through `Partition.read`."""
         self._chosen.clear()
         reader = MarkReader(self._leader)
         for one in self._placed:
@@ -169,8 +173,9 @@ class _Change:
                 attempts = (mark.noted[0] for mark in marks if mark.is_failure or mark.is_rerun)
                 last = max([1, one.job.attempts, *attempts])
                 self._chosen[one.job.group][one.position] = one, last
-        if self._is_dry:
-            self._chosen.clear()
+
+    def _draft(self, staging: Staging) -> Draft | None:
+        self.decide()
         when = staging.now_ms, staging.epoch
         parts = [self._part(name, *when) for name in self._chosen]
         return records.atomic(parts) if parts else None
