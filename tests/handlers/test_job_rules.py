@@ -84,6 +84,11 @@ CASES = [
     ("jobs_are_kept", (*SUCCESS, other("", 62)), (*SUCCESS, other("", 64))),
     ("reruns_continue_jobs", (*rerun(offset=1), RERUN), (*rerun(), RERUN)),
     ("reruns_continue_jobs", (*rerun(attempt=1), RERUN), (*rerun(), RERUN)),
+    (
+        "later_sends_supersede",
+        (*rerun(), RERUN, other("", 9)),
+        (*FAILURE, RERUN, other("", 9), seen(24, "retried")),
+    ),
     ("jobs_end", (seen(100, "waiting"),), SUCCESS),
     (
         "jobs_end",

@@ -11,7 +11,7 @@ DELAY = 0.5
 MAX_ATTEMPTS = 2
 UNFINISHED = ("waiting", "running", "retrying")
 #: A job in one of these states gives its id up to the next send.
-_SPENT = ("cancelled", "failed", "purged")
+_SPENT = ("cancelled", "failed", "purged", "retried")
 
 
 @dataclass(eq=False)
@@ -140,6 +140,10 @@ class JobModel:
         job.failures = 0
         job.ended = None
         job.awaits_hook = False
+
+    def supersede(self, job):
+        """End a failed job that is not run again, because its id has a later one."""
+        job.state = "retried"
 
     def purge(self, job):
         job.state = "purged"

@@ -248,25 +248,29 @@ class Jobs:
     # ---- operators ---------------------------------------------------------------------------
 
     async def _resolve(self, action, name):
-        """Run the failed jobs of an id again, or purge them. No other group may get them."""
+        """Purge an id's failed jobs, or run the newest again. No other group may get it."""
         model = self.model
         db = self._world.db
         failed = [job for job in model.named(name) if job.state == "failed"]
         if not failed or any(map(model.may_be_gone, failed)):
             return
+        newest = model.named(name)[-1]
+        if action != "purge" and model.may_be_gone(newest):
+            return
         await db.create_group(TOPIC, "other", mode="shared", start="latest")
         if action == "rerun":
             await self._rerun_over_http(name)
         else:
-            expect(
-                action, await getattr(db.dlq, action)(TOPIC, ids=[name], group=GROUP), len(failed)
-            )
+            count = len(failed) if action == "purge" else failed.count(newest)
+            expect(action, await getattr(db.dlq, action)(TOPIC, ids=[name], group=GROUP), count)
         async with db.consume(TOPIC, group="other", mode="shared") as events:
             expect("delivery to another group", await events.receive(0.5), None)
         await db.delete_group(TOPIC, "other")
         for job in failed:
             if action == "purge":
                 model.purge(job)
+            elif job is not newest:
+                model.supersede(job)
             else:
                 model.rerun(job)
                 self._await_end(job)

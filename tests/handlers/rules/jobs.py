@@ -10,7 +10,7 @@ from tests.handlers.programs import RECOVERY_S
 
 #: What a call takes at most while nothing is wrong.
 _SLACK_S = 2
-_SPENT = ("cancelled", "failed", "purged")
+_SPENT = ("cancelled", "failed", "purged", "retried")
 #: The steps that can keep a worker's or a caller's message from its leader.
 _FAULTS = ("cut", "kill_consumer", "deploy", "freeze_consumer", "split", "transfer")
 
@@ -89,6 +89,8 @@ def endings_have_causes(job):
             "succeeded": sight.result in results,
             "failed": job.starts or job.is_disturbed(0, sight.end_s),
             "purged": job.requests("purge", 0, sight.end_s),
+            "retried": job.requests("rerun", 0, sight.end_s)
+            and any(one.end_s >= job.send.begin_s for one in job.rivals),
             "cancelled": job.requests("cancel", 0, sight.end_s)
             or any(
                 one.begin_s <= sight.end_s and one.end_s >= job.send.begin_s for one in replaces
@@ -146,6 +148,17 @@ def reruns_continue_jobs(job):
             if min(after) <= max(before):
                 yield f"has had the attempts {before}, and after its failure {after}"
                 return
+
+
+def later_sends_supersede(job):
+    """A failed job does not run again once a later job has its id."""
+    for rival in (one for one in job.rivals if one.outcome == "stored"):
+        seen = [one for one in job.endings if one.state == "failed" and one.end_s < rival.begin_s]
+        if seen and not job.requests("rerun", seen[-1].begin_s, rival.end_s):
+            yield Judged(1)
+            until_s = rival.begin_s + job.retention_s
+            if any(rival.end_s < one.begin_s < until_s for one in job.starts):
+                yield f"has run again, although job {rival.number} had taken its id"
 
 
 def jobs_end(job):
@@ -229,6 +242,7 @@ RULES = (
     replaces_reach_waiting_jobs,
     jobs_are_kept,
     reruns_continue_jobs,
+    later_sends_supersede,
     jobs_end,
     waiters_learn_of_endings,
     hooks_see_open_failures,

@@ -196,22 +196,25 @@ class DeadLetters:
         """Retry open letters. Return how many those were, and how many stay listed."""
         letters = await self._unsent(leader, letters, are_copies=False)
         words = await self.resolve(leader, letters, "rerun")
-        copies = self._stand_ins(leader, are_copies=True)
+        unnamed = _having(words, "unnamed")
+        copies = self._stand_ins(leader, are_copies=True)._replace(with_own_ids=unnamed)
         modes = {group.group: group.mode for group in self._broker.groups(copies.source.name)}
-        unfit = [one for one in letters if words[one.position] == "unfit"]
+        unfit = _having(words, "unfit") | unnamed
         # A fetch hides targeted events.
-        native = (one for one in unfit if modes.get(one.group, KAFKA_MODE) != KAFKA_MODE)
-        copied = await copies.publish(native)
-        skipped = {one.position for one in unfit} - copied
-        await self._finish(leader, [one for one in letters if one.position not in skipped], copied)
-        return len(letters) - len(skipped), len(skipped)
+        native = (one for one in letters if modes.get(one.group, KAFKA_MODE) != KAFKA_MODE)
+        copied = await copies.publish(one for one in native if one.position in unfit)
+        skipped = unfit - copied
+        superseded = _having(words, "superseded")
+        handled = [one for one in letters if one.position not in skipped]
+        await self._finish(leader, handled, copied | superseded)
+        return len(handled) - len(superseded), len(skipped)
 
     async def _redrive(self, leader: Partition, letters: list[Letter]) -> int:
         letters = await self._unsent(leader, letters, are_copies=True)
         words = await self.resolve(leader, letters, "rerun", dry_run=True)
-        failed = (one for one in letters if words[one.position] in {"done", "unfit"})
+        failed = (one for one in letters if words[one.position] not in {"passed", "superseded"})
         sent = await self._stand_ins(leader, are_copies=False).publish(failed)
-        await self._finish(leader, letters, sent)
+        await self._finish(leader, letters, sent | _having(words, "superseded"))
         return len(sent)
 
     async def _purge(self, leader: Partition, letters: list[Letter]) -> int:
@@ -276,6 +279,10 @@ class DeadLetters:
 
         await run_each(shares, resolve, len(shares))
         return words
+
+
+def _having(words: dict[int, Resolution], wanted: Resolution) -> set[int]:
+    return {position for position, word in words.items() if word == wanted}
 
 
 def _runs_of(letters: Iterable[Letter]) -> RunSet:

@@ -70,7 +70,11 @@ class Rerunner(NamedTuple):
         rerun = partial(self._resolve, request, "rerun", job)
         resolution = await rerun(dry_run=bool(letter_id)) if has_level else "unfit"
         if not letter_id:
-            is_copied = resolution == "unfit" and await self._copy(request, event, outcome)
+            if resolution == "superseded":
+                await self._resolve(request, "redriven", job)
+            is_copied = resolution in {"unfit", "unnamed"} and await self._copy(
+                request, event, outcome
+            )
             await self._unlist(request.topic, former)
             return is_copied or resolution == "done"
         letter = await find()

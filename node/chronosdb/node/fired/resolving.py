@@ -16,6 +16,7 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
+from chronosdb.node.fired.id_owners import judge_by_id
 from chronosdb.node.fired.locating import readable
 from chronosdb.node.fired.old_reruns import Original, find_repeated
 from chronosdb.node.fired.outcomes import (
@@ -42,6 +43,7 @@ from chronosdb.node.peers.task_messages import (
     FailedJob,
     JobsResolved,
     Resolution,
+    ResolveAction,
     ResolveJobs,
 )
 from chronosdb.sched import RunSet
@@ -75,10 +77,12 @@ async def resolve_jobs(
 ) -> JobsResolved:
     """Serve a `ResolveJobs`."""
     modes = {info.group: info.mode for info in broker.groups(request.topic)}
+    by_id = await _by_id(leader, request)
     placed = [
         one
         for one in await _place(leader, request.jobs)
         if modes.get(one.job.group, KAFKA_MODE) != KAFKA_MODE
+        if by_id.get(one.row) not in {"superseded", "passed"}
     ]
     if request.action == "repeated":
         events = {one.job.offset: one.event for one in placed}
@@ -101,7 +105,17 @@ async def resolve_jobs(
             await leader.read(change.decide)
         else:
             await await_callback_in_time(change.submit)
-    return JobsResolved(resolutions)
+    return JobsResolved(
+        [by_id.get(row, word) if word == "unfit" else word for row, word in enumerate(resolutions)]
+    )
+
+
+async def _by_id(leader: Partition, request: ResolveJobs) -> dict[int, Resolution]:
+    """Return those words of `judge_by_id` that bear on a request's action."""
+    if request.action not in {"rerun", "purged"}:
+        return {}
+    words = await judge_by_id(leader, request.jobs)
+    return {row: one for row, one in words.items() if request.action == "rerun" or one == "passed"}
 
 
 async def _place(leader: Partition, jobs: Sequence[FailedJob]) -> list[_Placed]:

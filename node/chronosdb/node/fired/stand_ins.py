@@ -8,7 +8,7 @@ The ids of both are derived from their letters, so that a repeated request store
 import hashlib
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from chronosdb.common.dead_letters import redriven, redriven_id
@@ -20,7 +20,7 @@ from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
-from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.errors import Conflict, InvalidArgument, Overloaded
 from chronosdb.wire.letters import Letter
 
 logger = logging.getLogger(__name__)
@@ -35,6 +35,8 @@ class StandIns(NamedTuple):
     leader: Partition
     source: TopicInfo
     are_copies: bool
+    #: The positions of the letters whose copies take the ids of their jobs; see `id_owners.py`.
+    with_own_ids: Container[int] = ()
 
     async def find(self, letters: Sequence[Letter]) -> set[int]:
         """Return the positions of the letters whose events are stored."""
@@ -62,6 +64,10 @@ class StandIns(NamedTuple):
         self.leader.check_serving()  # The next leader may be resolving the letters.
         try:
             await self.router.publish(self.source.name, target, batch, self.source.partitions)
+        except Conflict:
+            if any(one.position in self.with_own_ids for one in letters):
+                raise Overloaded("a dead letter's id has just been sent again; try again") from None
+            raise
         except InvalidArgument as error:
             if half := len(letters) // 2:
                 first = await self._publish(target, letters[:half])
@@ -77,6 +83,8 @@ class StandIns(NamedTuple):
         index = self.leader.id.partition
         if not self.are_copies:
             return redriven_id(self.source.name, index, letter)
+        if letter.position in self.with_own_ids:
+            return letter.original_id.encode()
         place = index, letter.position, letter.failed_ms
         return retry_id(letter.batch.message_id(letter.row), place, letter.since_ms)
 

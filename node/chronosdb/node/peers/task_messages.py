@@ -63,8 +63,9 @@ class FailedJob(Struct, frozen=True, array_like=True):
 
 
 #: "passed" if a job has had such a change already, or has not failed after all. "unfit" if it is
-#: gone, or cannot be changed in its place.
-Resolution: TypeAlias = Literal["done", "passed", "unfit"]
+#: gone, or cannot be changed in its place; "unnamed" if no event has its id either.
+#: "superseded" if its id was sent again. Only the rerun of a typed task's job gets those two.
+Resolution: TypeAlias = Literal["done", "passed", "unfit", "unnamed", "superseded"]
 #: "repeated" is "redriven" for the jobs that 0.12.0 has run again over HTTP. The others are "unfit".
 ResolveAction: TypeAlias = Literal["rerun", "purged", "redriven", "repeated"]
 

@@ -1,7 +1,7 @@
 """Targeted events: copies of failed jobs that could not be run again in their places, each for one group.
 
-A targeted event has the TARGETED flag, an id of its own, and the dead letter's headers, which name
-the group and the original id. It is stored, deduplicated and retained like any other event. Only
+A targeted event has the TARGETED flag, an id of its own unless it has taken its job's, and the dead
+letter's headers, which name the group and the original id. It is stored, deduplicated and retained like any other event. Only
 delivery differs: the named group receives the original id and headers, and other groups skip it.
 """
 

@@ -20,6 +20,7 @@ from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.producer_records import Producer
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.relay_records import Serial
+from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.state import PartitionState
@@ -28,7 +29,8 @@ from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
-from chronosdb.wire import EventBatch
+from chronosdb.wire import EventBatch, encode_batch
+from chronosdb.wire.batch import TARGETED
 from chronosdb.wire.errors import ChronosError
 
 
@@ -47,6 +49,11 @@ class Existing(NamedTuple):
 
     @classmethod
     def of(cls, published: EventBatch, i: int, stored: EventBatch, row: int) -> Existing:
+        if stored.has_targeted and stored.flags[row] & ~published.flags[i] & TARGETED:
+            # A copy under its job's id has other times than that job, and further headers.
+            original = EventBatch(encode_batch([as_published(stored, row)[1]]))
+            same = published.same_body(i, original, 0)
+            return cls(same, False, same, None, stored.key(row))
         same_due = published.due[i] == stored.due[row]
         same_content = published.same_content(i, stored, row)
         same_body = same_content or published.same_body(i, stored, row)
