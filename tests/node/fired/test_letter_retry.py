@@ -183,6 +183,15 @@ async def test_a_redrive_keeps_the_due_time_of_a_failed_effect(node, db):
     assert [(e.payload, e.schedule_ts) async for e in db.pending("t")] == [(b"new", due_ms)]
 
 
+async def test_a_retry_says_why_it_leaves_a_failed_effect_listed(db, caplog):
+    await db.publish("t", b"old", message_id="a", after=60)
+    async with db.transaction() as tx:
+        tx.publish("t", b"new", message_id="a", after=60)
+    await trio.sleep(1)
+    assert await db.dlq.retry("t") == 0
+    assert "id conflict" in caplog.text
+
+
 async def test_a_retry_stays_in_the_partition_that_a_kafka_producer_chose(clock):
     async with kafka_broker(clock, partitions=2) as (_, db, raw):
         await db.update_topic("t", **ONCE)

@@ -207,6 +207,28 @@ async def test_a_job_that_a_reset_has_skipped_is_not_run_again(node, db):
     await Api(node).post("/topics/t/rerun", 409, message_id=name, partition=0, offset=0)
 
 
+@pytest.mark.parametrize("status", ["purged", "cancelled"])
+async def test_a_job_that_was_given_up_is_not_run_again(node, db, status):
+    [name] = await publish(db, 1)
+    await read(db, "g", fail=True)
+    if status == "purged":
+        await db.dlq.purge("t")
+    else:
+        await db.dlq.retry("t")
+        await db.cancel("t", name, retries=True)
+    problem = await Api(node).post("/topics/t/rerun", 409, message_id=name, partition=0, offset=0)
+    assert f"is {status}" in str(problem)
+
+
+@pytest.mark.parametrize("action", ["retry", "redrive"])
+async def test_the_rerun_of_a_job_that_runs_again_is_a_duplicate(node, db, action):
+    [name] = await publish(db, 1)
+    await read(db, "g", fail=True)
+    await getattr(db.dlq, action)("t")
+    done = await Api(node).post("/topics/t/rerun", message_id=name, partition=0, offset=0)
+    assert done["duplicate"]
+
+
 async def test_a_rerun_finds_a_place_from_before_a_split(node, db):
     names = await publish(db, 8)
     await read(db, "g", fail=True)

@@ -187,8 +187,8 @@ class DeadLetters:
         """Run the jobs of dead letters again in the groups that failed, and return their number.
 
         Each job is due immediately and may fail `max_attempts` times again, while its attempts go on
-        counting. An interrupted retry is safe to repeat. Letters whose group no longer exists stay
-        listed, and a warning is logged.
+        counting. An interrupted retry is safe to repeat. Letters without a group that exists stay
+        listed, and a warning is logged. A typed task's job whose id was sent again does not run.
 
         Args:
             topic: The topic whose dead letters are retried.
@@ -228,8 +228,10 @@ class DeadLetters:
                     progress(retried)
         if skipped:
             logger.warning(
-                "%d dead letter(s) of topic %s cannot be retried, because they are too large,"
-                " or their group is gone or is now a Kafka group; redrive or purge them",
+                "%d dead letter(s) of topic %s cannot be retried, because no group has failed them"
+                " (such as a transaction's publish that met an id conflict), their group is gone or"
+                " is now a Kafka group, or they are too large; list them to see their group and"
+                " reason, and redrive or purge them",
                 skipped,
                 topic,
             )

@@ -2,7 +2,7 @@
 
 import hashlib
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.fired.dead_letters import DeadLetters
@@ -19,6 +19,9 @@ from chronosdb.wire.errors import Conflict, NotFound
 from chronosdb.wire.letters import SUFFIX, FailureInfo, with_failure_info
 from chronosdb.wire.text import quoted, text_id
 
+#: The endings after which a job that has failed does not run again.
+_GIVEN_UP: Final = frozenset({"purged", "cancelled", "expired", "skipped"})
+
 
 class Rerunner(NamedTuple):
     """Serves requests to run a job again."""
@@ -32,7 +35,7 @@ class Rerunner(NamedTuple):
 
         Raises:
             NotFound: there is no such event.
-            Conflict: it has never failed.
+            Conflict: it has never failed, or was given up since.
         """
         story = await self._story(request, request.message_id, request.offset)
         name = quoted(text_id(request.message_id))
@@ -40,12 +43,15 @@ class Rerunner(NamedTuple):
             raise NotFound(f"topic {request.topic!r} has no fired event {name} at that place")
         failed = (one for one in story.groups if one.status in failed_jobs.STATUSES)
         groups = [one.group for one in failed if await self._rerun(request, story.event, one)]
-        if not (
-            groups
-            or any(one.failures or one.status in failed_jobs.STATUSES for one in story.groups)
-        ):
-            raise Conflict(f"job {name} has not failed: publish it under a new id to repeat it")
-        return groups
+        if groups:
+            return groups
+        story = await self._story(request, request.message_id, request.offset)
+        tried = [one for one in story.groups if one.failures or one.status in failed_jobs.STATUSES]
+        ends = {"purged" if one.letter_state == "purged" else one.status for one in tried}
+        if ends <= _GIVEN_UP:
+            fate = f"is {' or '.join(sorted(map(str, ends)))}" if ends else "has not failed"
+            raise Conflict(f"job {name} {fate}: publish it under a new id to repeat it")
+        return []
 
     async def _story(self, request: RerunJob, name: bytes, offset: int | None) -> m.StoryReply:
         where = request.topic, request.partition

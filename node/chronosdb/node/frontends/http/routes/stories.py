@@ -303,7 +303,8 @@ async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) 
 async def run_again(call: Call, topic: Name, body: FailedEvent) -> Rerun:
     """Run a job again in each group in which it has failed or was lost. It stays the same job.
 
-    A job that runs again already, or has done so, is left alone. One that has never failed gives 409.
+    A job that runs again already, or has done so, is left alone. One that has never failed, or was
+    purged or cancelled, gives 409.
     """
 
     async def run_in(partition: int) -> Rerun:
