@@ -7,11 +7,14 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, Reject, sync
+from chronosdb.client.network.connection import Connection
 from chronosdb.contrib import outbox
 from chronosdb.contrib.outbox.relay import Relay
 from chronosdb.contrib.outbox.sql import adapt
 from chronosdb.contrib.outbox.table import Table
 from chronosdb.tasks import JobFailed, Status, transaction
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Overloaded
 from tests.support.in_cluster import cluster
 
 
@@ -284,3 +287,45 @@ async def test_a_send_that_is_repeated_after_a_failover_stores_no_second_job(
             nodes.hosts.heal()
         await trio.sleep(10)
     assert runs == ["first", "second", "failed"]
+
+
+async def send_twice(db, sender, how):
+    for _ in range(2):
+        async with db.transaction(id="same") as tx:
+            job = sender.send_in(tx, how)
+        await trio.sleep(1)
+    return job
+
+
+@pytest.mark.parametrize("options", [{}, {"message_id": "a", "replace": True}], ids=str)
+async def test_the_job_of_a_repeated_transaction_says_that_it_was_not_stored(
+    jobs, db, book, options
+):
+    async with jobs.running(db):
+        job = await send_twice(db, book.using(**options), "new")
+        for call in (job.status, job.result, job.cancel):
+            with pytest.raises(Conflict, match="repeats an earlier one"):
+                await call()
+
+
+@pytest.mark.parametrize("state", ["succeeded", "failed", "running"])
+async def test_a_repeated_transaction_names_the_first_job_by_its_id(jobs, db, book, state):
+    async with jobs.running(db):
+        job = await send_twice(db, book.using(message_id="a"), state)
+        assert (await job.status()).state == state
+
+
+async def test_a_commit_that_the_client_repeats_keeps_its_job(jobs, db, book, monkeypatch):
+    async def lose_response(self, request):
+        response = await call(self, request)
+        if isinstance(request, m.Transact) and not response.duplicate:
+            raise Overloaded("the response was lost")
+        return response
+
+    call = Connection.call
+    monkeypatch.setattr(Connection, "call", lose_response)
+    async with jobs.running(db):
+        async with db.transaction(id="same") as tx:
+            job = book.send_in(tx, "new")
+        assert tx.duplicate
+        assert await job.result() == "new"

@@ -589,7 +589,9 @@ class Client:
             transaction_id = given or self._ids.token()
             encoded = EffectList.encode([effects])
             request = m.Transact(0, transaction_id, encoded)
-            return warn_of_dropped(await self._cluster.call(request))
+            result, attempts = await self._cluster.call_counted(request)
+            effects.is_repeat = result.duplicate and attempts == 1
+            return warn_of_dropped(result)
 
         return TransactionBlock(self._seams, commit)
 

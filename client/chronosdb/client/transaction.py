@@ -65,6 +65,8 @@ class EffectList:
         self.strict: set[str] = set()
         self.count = self.nbytes = 0
         self.ended = False
+        #: Whether these were dropped for certain, because another call has committed their id.
+        self.is_repeat = False
 
     def add(self, topic: str, verb: Verb, row: Row, called_ms: int = 0, send: bytes = b"") -> None:
         """Add an effect, or raise InvalidArgument if the transaction would exceed a limit."""
@@ -136,6 +138,7 @@ class Transaction:
         self._set_result = effects.set_result
         self._with_ids = effects.with_ids
         self._strict = effects.strict
+        self._is_repeat: Callable[[], bool] = lambda: effects.is_repeat
 
     def publish(
         self,

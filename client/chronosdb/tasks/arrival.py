@@ -1,6 +1,6 @@
 """Finds the place of a job that was sent in a transaction or through the outbox."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -24,6 +24,8 @@ class Arrival:
     sent_ms: int
     #: The node remembers under this which job the call has stored or found.
     token: bytes
+    #: Tells whether its transaction has stored nothing, because an earlier one had the same id.
+    is_repeat: Callable[[], bool] = lambda: False
 
     @property
     def is_unique(self) -> bool:
@@ -40,8 +42,14 @@ class Arrival:
         """Return the job's partition and offset, or None if it has not arrived.
 
         Raises:
-            Conflict: it was not stored, because a job with other arguments has the id.
+            Conflict: it was not stored, because a job with other arguments has the id, or because
+                its transaction was a repeat and its id does not name the first one's job.
         """
+        if self.is_repeat() and (self.is_unique or self._reuses):
+            raise Conflict(
+                "the job was not stored, because its transaction repeats an earlier one: to follow"
+                " that one's job, send it with a message_id, and use task.job(message_id)"
+            )
         is_upgraded = True
         try:
             place = await link.db._locate_job(topic, message_id, key, self.token)  # noqa: SLF001
@@ -70,12 +78,13 @@ class Arrival:
     def _is_unrecorded(self, story: Story, *, is_upgraded: bool) -> bool:
         """Tell whether an id's newest job is this one, stored without its token.
 
-        The nodes and the relays of the previous release do that. Where the token may still come,
-        only a job that is certain counts.
+        The nodes and the relays of the previous release do that, and a repeated transaction has
+        another token. Where the token may still come, only a job that is certain counts.
         """
         event = story.event
         if not self._reuses:
-            return not is_upgraded or self.is_unique or story.status == "succeeded"
+            is_certain = self.is_unique or self.is_repeat() or story.status == "succeeded"
+            return is_certain or not is_upgraded
         if event.meta.get("send") == self.options["meta"]["send"]:
             return True
         if is_upgraded or not self.options.get("if_pending") or event.state == "cancelled":

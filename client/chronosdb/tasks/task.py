@@ -114,6 +114,7 @@ class Sender[**P, R]:
 
         if isinstance(transaction, Transaction):
             as_job: dict[str, Any] = options | {"until": JobSend(options.get("until"), token)}
+            arrival = partial(arrival, is_repeat=transaction._is_repeat)  # noqa: SLF001
             return job(transaction.publish(self.topic, payload, **as_job), token)
         from chronosdb.contrib.outbox import calls, sql  # noqa: PLC0415 - few programs need it
 

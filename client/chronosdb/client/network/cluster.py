@@ -114,6 +114,17 @@ class Cluster:
             return await self.finish(partition, request.numbered, None, request.expected())
         return await self._on_any_node(request, lambda connection: connection.call(request))
 
+    async def call_counted[R: m.Message](self, request: m.Request[R]) -> tuple[R, int]:
+        """Do as `call` for a request to any node, and also return how often it was sent."""
+        attempts = 0
+
+        async def once(connection: Connection) -> R:
+            nonlocal attempts
+            attempts += 1
+            return await connection.call(request)
+
+        return await self._on_any_node(request, once), attempts
+
     async def call_each[R: m.Message](self, requests: Sequence[m.PartitionRequest[R]]) -> list[R]:
         """Pipeline small requests of one kind to their leaders; see `call_all`."""
         if not requests:
