@@ -283,13 +283,13 @@ async def test_the_grant_for_dead_letters_is_enough_to_learn_that_there_are_none
 @pytest.mark.parametrize("through_http", [False, True])
 async def test_a_purge_marks_several_pages_of_letters_at_once(clock, monkeypatch, through_http):
     settled = []
-    settle = DeadLetters.settle
+    settle = DeadLetters.redrive_or_purge
 
     async def counted(self, leader, request):
         settled.append(request.runs.cast("q").tolist())
         return await settle(self, leader, request)
 
-    monkeypatch.setattr(DeadLetters, "settle", counted)
+    monkeypatch.setattr(DeadLetters, "redrive_or_purge", counted)
     async with standalone(clock) as site:
         await site.db.create_topic("t.dlq", 1)
         await site.db.publish_many("t.dlq", [Event(payload=b"")] * 300)
