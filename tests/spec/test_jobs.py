@@ -25,6 +25,7 @@ def resolve(action):
 PROGRAMS = {
     "cancel": [SEND, ("job", {"verb": "cancel", "index": 0, "running": True}), SEND],
     "lose_leases": [SEND, START, ("job", {"verb": "lose_leases"}), *[finish("succeed")] * 2],
+    "supersede": [SEND, START, finish("reject"), SEND, resolve("retry")],
     "rerun": [SEND, START, finish("reject"), resolve("retry"), START, finish("commit")],
     "purge": [SEND, START, finish("reject"), resolve("purge")],
 }

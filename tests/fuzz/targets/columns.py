@@ -9,11 +9,12 @@ from typing import Any
 
 import msgspec
 
-from chronosdb.client.administration.dead_letters import _redriven, _shown
+from chronosdb.client.administration.dead_letters import _shown
 from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.consuming.suspends import Suspends
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.client.results import page_events
+from chronosdb.common.dead_letters import redriven
 from chronosdb.node.api.transactions import _decoded as decode_effects
 from chronosdb.node.api.transactions import decode_leases
 from chronosdb.node.partition.runs import decode_running, decode_runs
@@ -147,7 +148,7 @@ def _read(message: Any) -> int | None:
             return min(5, len(page_events("pending", 0, message)))
         case m.DeadLettersPage():
             letters = Selection().of(message)
-            return min(5, len([(_shown("t", 0, one), _redriven("t", 0, one)) for one in letters]))
+            return min(5, len([(_shown("t", 0, one), redriven("t", 0, one)) for one in letters]))
     return None
 
 
