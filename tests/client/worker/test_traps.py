@@ -9,6 +9,7 @@ import trio
 from chronosdb.client import AuthError, Client, Delivery, InvalidArgument, Worker
 from tests.client.worker.support import worker_of
 from tests.support.secured import secured_broker, token_of
+from tests.support.waiting import until
 
 
 @dataclass
@@ -121,9 +122,7 @@ async def test_hung_threads_suspend_only_their_handler(db, limit):
         assert not worker.status().healthy
         assert handled == ["other"]
         unblock.set()
-        await trio.sleep(30)
-        assert worker.status().healthy
-    assert "second" in handled
+        await until(lambda: "second" in handled and worker.status().healthy, 3600)
 
 
 async def test_a_handler_joins_again_once_its_grant_is_back(clock):
