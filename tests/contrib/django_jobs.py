@@ -217,3 +217,8 @@ def leave_traces():
 @task
 async def leave_traces_async():
     return leave_traces.func()
+
+
+@task
+def erase_tenant(tenant):
+    import_module(FRAMEWORK).default_task_backend.erase(tenant)

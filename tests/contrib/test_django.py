@@ -982,12 +982,13 @@ def test_enqueueing_in_a_transaction_warns_once_by_default(bare, caplog, options
 
 
 def run_next(site, db):
-    """Run one delivery in this process, and return its outcome."""
+    """Run one delivery in this process, and return its outcome unless it was erased."""
     topic = f"{site.prefix}.default"
     runner = import_module("chronosdb.contrib.django.runner").Runner(site.backend, "test")
     with db.consume(topic, group="django", mode="shared") as events, events.receive(20) as event:
         runner.run_task(event)
-    return db.story(topic, event.message_id).of("django")
+    story = db.story(topic, event.message_id)
+    return story and story.of("django")
 
 
 @pytest.mark.parametrize("limits", [{}, {"max_attempts": 1}])
@@ -1133,3 +1134,49 @@ def test_a_task_that_fails_while_its_result_is_read_has_its_own_error(jobs, bare
         monkeypatch.setattr(bare.backend, "_story", story_after_the_run)
         result = bare.backend.get_result(jobs.flaky.enqueue(1).id)
     assert [one.exception_class for one in result.errors] == [KeyError]
+
+
+KEY = "tests.contrib.django_jobs.tenant_of"
+
+
+@pytest.mark.parametrize("options", [{}, {"lean_results": True}, {"dead_letters": True}], ids=str)
+@pytest.mark.parametrize("name_of_task", ["echo", "read"], ids=["succeeded", "failed"])
+def test_an_erasure_removes_the_results_of_its_key(jobs, bare, db, options, name_of_task):
+    with bare.configured(key=KEY, **options):
+        erased, kept = [getattr(jobs, name_of_task).enqueue(tenant=one) for one in (7, 8)]
+        for result in (erased, kept):
+            run_next(bare, db)
+            finished(result)
+        bare.backend.erase(7)
+        with does_not_exist():
+            erased.refresh()
+        assert bare.backend.get_result(kept.id).kwargs == {"tenant": 8}
+
+
+def test_an_erasure_reaches_a_waiting_task_of_any_queue(jobs, bare):
+    with bare.configured(key=KEY):
+        result = jobs.echo.using(queue_name="mail: é", priority=1).enqueue(tenant=7)
+        bare.backend.erase(7)
+        with does_not_exist():
+            result.refresh()
+
+
+def test_a_task_that_is_erased_while_it_runs_leaves_no_result(jobs, bare, db, capsys):
+    with bare.configured(key=KEY):
+        result = jobs.erase_tenant.enqueue(tenant=7)
+        run_next(bare, db)
+        with does_not_exist():
+            result.refresh()
+    assert f"signal finished {result.id} SUCCESSFUL" in capsys.readouterr().out
+
+
+@pytest.mark.long
+def test_a_result_that_was_stored_without_a_key_is_finished_in_its_place(jobs, bare, db):
+    db.create_topic(results := f"{bare.prefix}_results", 4)
+    with bare.configured(key=KEY):
+        for tenant in range(8):
+            result = jobs.echo.enqueue(tenant=tenant)
+            record = db.get(f"{bare.prefix}.default", result.id).payload
+            db.publish(results, record, message_id=result.id)
+            run_next(bare, db)
+            assert finished(result).status == "SUCCESSFUL"

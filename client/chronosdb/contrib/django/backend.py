@@ -170,6 +170,10 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
                 return result
         raise ResultDoesNotExist(result_id)
 
+    def erase(self, key: object) -> None:
+        """Erase the tasks, dead letters and results of a key that the option `key` has returned."""
+        self.topics.erase(str(key))
+
     def _from_node(self, result_id: str) -> Any:
         """Return a task's result from the cluster, or None if the cluster does not know the task.
 

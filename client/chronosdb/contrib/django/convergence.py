@@ -101,7 +101,11 @@ class Convergence:
         """Return the living releases by id, each with the time at which it ends unless renewed."""
         with suppress(NotFound):
             events = self._topics.db.pending(self._topics.results, key=_KEY)
-            return {one.message_id: (_AppRelease(*one.json()), one.schedule_ts) for one in events}
+            return {
+                one.message_id: (_AppRelease(*one.json()), one.schedule_ts)
+                for one in events
+                if one.message_id.startswith("release-")  # A task's result may have the same key.
+            }
         return {}
 
     def _renew(self) -> list[_AppRelease]:

@@ -17,6 +17,7 @@ from chronosdb.client import (
     ChronosError,
     ErrorTrace,
     LeaseLost,
+    NotFound,
     Reject,
     RetryLater,
     Seams,
@@ -78,9 +79,13 @@ class Runner:
             _log.info("task %r is the event %r", result_id, event.message_id)
         with self._alone(result_id), self._with_databases(event):
             with _waiting_out_outages():
-                result = self._start(event, result_id)
+                saved = self._topics.saved_event(result_id)
+                # A result that was stored without a key stays so. With one, its next state could
+                # go to another partition, and readers would find the earlier one.
+                key = event.key if saved is None else saved.key
+                result = self._start(event, result_id, key, saved.payload if saved else None)
             if result is not None:
-                self._run(result, event)
+                self._run(result, key, event)
 
     def _fresh_connections(self) -> AbstractContextManager[None]:
         return databases.fresh_connections()
@@ -114,12 +119,13 @@ class Runner:
             del self._running[result_id]
             mine.set_result(None)
 
-    def _start(self, event: SyncDelivery, result_id: str) -> Any:
+    def _start(
+        self, event: SyncDelivery, result_id: str, key: bytes | None, saved: bytes | None
+    ) -> Any:
         """Save the task's result as RUNNING and return it, or return None if it has finished.
 
         A task that cannot be loaded becomes a dead letter, unless it may wait for a deployment.
         """
-        saved = self._topics.saved_result(result_id)
         try:
             dead_ts = records.dead_ts_of(saved) if saved else None
             if saved and records.is_run_again(saved, event.schedule_ts):
@@ -153,7 +159,7 @@ class Runner:
         records.update(
             result, status="RUNNING", started_at=result.started_at or now, last_attempted_at=now
         )
-        self._topics.save_result(result.id, self._unfinished(result, event))
+        self._topics.save_result(result.id, key, self._unfinished(result, event))
         return result
 
     def _unfinished(self, result: Any, event: SyncDelivery) -> bytes:
@@ -166,7 +172,7 @@ class Runner:
         least_s = _DEPLOY_S if DECLARED_BY in event.meta else 0
         return (event.attempt - 1) * _OFFER_S < max(least_s, self._backend.config.unknown_task_wait)
 
-    def _run(self, result: Any, event: SyncDelivery) -> None:
+    def _run(self, result: Any, key: bytes | None, event: SyncDelivery) -> None:
         """Call a task and send its signals. Then save its result, or have it retried."""
         task = result.task
         framework = framework_of(result.task)
@@ -200,22 +206,24 @@ class Runner:
             records.fail(result, error)
             telemetry.describe(task.module_path, error)
             if not has_returned and (delay_s := self._retry_delay_s(result, event)) is not None:
-                self._retry(result, event, error, delay_s)
+                self._retry(result, key, event, error, delay_s)
                 return
-            self._finish_failed(result, event, error)
+            self._finish_failed(result, key, event, error)
             self._announce_failure(result)
         else:
-            self._finish(result.id, payload, event)
+            self._finish(result.id, key, payload, event)
             framework.signals.task_finished.send_robust(sender, task_result=result)
 
-    def _finish_failed(self, result: Any, event: SyncDelivery, error: BaseException) -> None:
+    def _finish_failed(
+        self, result: Any, key: bytes | None, event: SyncDelivery, error: BaseException
+    ) -> None:
         """Save a failed result, and end its event with the error in its story.
 
         The result comes first, so that no further delivery runs the task.
         """
         is_dead = self._backend.config.dead_letters and not event.is_stopping
         payload = records.encode(result, event.schedule_ts, is_dead=is_dead)
-        self._save_patiently(result.id, payload)
+        self._save_patiently(result.id, key, payload, event)
         if event.has_seen_stop:
             return
         try:
@@ -248,7 +256,12 @@ class Runner:
         return delay_s if event.expires_ts is None or retry_ms < event.expires_ts else None
 
     def _retry(
-        self, result: Any, event: SyncDelivery, error: BaseException, delay_s: float
+        self,
+        result: Any,
+        key: bytes | None,
+        event: SyncDelivery,
+        error: BaseException,
+        delay_s: float,
     ) -> None:
         """Save a failed attempt, and have the task delivered again after its backoff."""
         failures = len(result.errors)
@@ -263,7 +276,7 @@ class Runner:
             exc_info=error,
         )
         records.update(result, status="READY", finished_at=None)
-        self._save_patiently(result.id, self._unfinished(result, event))
+        self._save_patiently(result.id, key, self._unfinished(result, event), event)
         if event.expires_ts is not None:
             with _waiting_out_outages():
                 self._watch(result, event.message_id)
@@ -298,8 +311,9 @@ class Runner:
         """Fail a watched task if no worker will get it again, or else keep watching it."""
         result_id = watch.payload.decode()
         message_id = str(watch.meta[_WATCHES])
-        if (saved := self._topics.saved_result(result_id)) is None:
+        if (stored := self._topics.saved_event(result_id)) is None:
             return
+        saved = stored.payload
         story = self._topics.db.story(self._topics.of(*records.queue_of(saved)), message_id)
         if story is None:
             return
@@ -319,12 +333,13 @@ class Runner:
             records.fail(result, error)
             telemetry.describe(result.task.module_path, error)
             is_dead = self._backend.config.dead_letters
-            self._finish(
-                result_id, records.encode(result, watch.schedule_ts, is_dead=is_dead), watch
-            )
+            payload = records.encode(result, watch.schedule_ts, is_dead=is_dead)
+            self._finish(result_id, stored.key, payload, watch)
             self._announce_failure(result)
 
-    def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:
+    def _finish(
+        self, result_id: str, key: bytes | None, payload: bytes, event: SyncDelivery
+    ) -> None:
         """Save the final result together with the ack.
 
         If that fails, as it does after a reconnect, save the result alone. The next delivery then
@@ -332,25 +347,39 @@ class Runner:
         """
         # A stopping task that has not asked is still acked. A transaction stores its payload twice.
         if event.is_stopping or self._backend.config.lean_results:
-            self._save_patiently(result_id, payload)
+            self._save_patiently(result_id, key, payload, event)
             return
         try:
             with event.transaction() as tx:
-                tx.publish(self._topics.results, payload, message_id=result_id, replace=True)
+                tx.publish(
+                    self._topics.results, payload, message_id=result_id, key=key, replace=True
+                )
         except ChronosError as error:
             _log.warning("task %r has finished, but was not acked: %r", result_id, error)
-            self._save_patiently(result_id, payload)
+            self._save_patiently(result_id, key, payload, event)
 
-    def _save_patiently(self, result_id: str, payload: bytes) -> None:
+    def _save_patiently(
+        self, result_id: str, key: bytes | None, payload: bytes, event: SyncDelivery
+    ) -> None:
         """Save a result, and keep trying through an outage of up to `_SAVE_ATTEMPTS` timeouts."""
         for attempts_left in reversed(range(_SAVE_ATTEMPTS)):
             try:
-                self._topics.save_result(result_id, payload)
+                if key is None or not self._is_erased(result_id, event):
+                    self._topics.save_result(result_id, key, payload)
             except ChronosError as error:
                 if not (error.retryable and attempts_left):
                     raise
             else:
                 return
+
+    def _is_erased(self, result_id: str, event: SyncDelivery) -> bool:
+        """Tell whether a running task's result and event are both gone. A save would undo that."""
+        with suppress(NotFound):
+            return not (
+                self._topics.saved_event(result_id)
+                or self._topics.db.get(event.topic, event.message_id, key=event.key)
+            )
+        return False
 
 
 def _call(task: Any, args: list[Any], kwargs: dict[str, Any]) -> object:

@@ -152,6 +152,8 @@ class _OwnRunner(Runner):
             yield
 
     @override
-    def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:
-        self._topics.save_result(result_id, payload)
+    def _finish(
+        self, result_id: str, key: bytes | None, payload: bytes, event: SyncDelivery
+    ) -> None:
+        self._topics.save_result(result_id, key, payload)
         event.ack()

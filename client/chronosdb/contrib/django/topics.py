@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from django.utils.crypto import get_random_string
 
-from chronosdb.client import AuthError, Conflict, NotFound, sync
+from chronosdb.client import AuthError, Conflict, NotFound, StoredEvent, sync
 from chronosdb.contrib.django.config import Config
 from chronosdb.contrib.outbox.creation import creation_header
 from chronosdb.contrib.queue_layout import Layout
@@ -95,16 +95,27 @@ class Topics:
             self.create(topic)
             self.db.publish(topic, **event)
 
-    def save_result(self, result_id: str, payload: bytes) -> None:
+    def save_result(self, result_id: str, key: bytes | None, payload: bytes) -> None:
         """Store the new state of a result."""
-        self.publish(self.results, payload=payload, message_id=result_id, replace=True)
+        self.publish(self.results, payload=payload, message_id=result_id, key=key, replace=True)
+
+    def saved_event(self, result_id: str) -> StoredEvent | None:
+        """Return the event with the last state of a result, or None if its task has not started."""
+        with suppress(NotFound):
+            return self.db.get(self.results, result_id)
+        return None
 
     def saved_result(self, result_id: str) -> bytes | None:
-        """Return the last state of a result, or None if its task has not started."""
-        with suppress(NotFound):
-            if saved := self.db.get(self.results, result_id):
-                return saved.payload
-        return None
+        """Return the payload of `saved_event`."""
+        saved = self.saved_event(result_id)
+        return None if saved is None else saved.payload
+
+    def erase(self, key: str) -> None:
+        """Erase a key in all queues, and then in the results, which no task can add to by then."""
+        names = [one.name for one in self.db.topics() if self._is_queue(one.name)]
+        for topic in (*filter(self._queue_of, names), self.results):
+            with suppress(NotFound):
+                self.db.erase(topic, key=key)
 
     def _queue_of(self, topic: str) -> str:
         parts = _QUEUE.fullmatch(topic, len(self._prefix) + 1)
