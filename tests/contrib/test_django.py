@@ -589,7 +589,7 @@ def test_an_unknown_id_does_not_exist(site, result_id):
 
 
 def test_bad_arguments_are_refused_at_once(jobs, bare):
-    with bare.configured(on_commit=True), transaction.atomic():
+    with bare.configured(), transaction.atomic():
         with pytest.raises(TypeError):
             jobs.echo.enqueue(object())
         with pytest.raises(ValueError, match="store the data"):
@@ -610,7 +610,7 @@ def announcements(jobs):
         jobs.signals.task_enqueued.disconnect(receive)
 
 
-def commit_one_and_roll_one_back(jobs):
+def commit_one_and_roll_one_back(jobs, status="READY"):
     with announcements(jobs) as seen, transaction.atomic():
         kept = jobs.echo.enqueue("kept")
         with suppress(KeyError), transaction.atomic():
@@ -621,11 +621,12 @@ def commit_one_and_roll_one_back(jobs):
     assert seen == [kept.id, "the end"]
     with does_not_exist():
         dropped.refresh()
-    return reaches(kept, "READY")
+    return reaches(kept, status)
 
 
-def test_on_commit_enqueues_only_what_commits(jobs, bare, db):
-    with bare.configured(on_commit=True):
+@pytest.mark.parametrize("options", [{}, {"outbox": False}], ids=str)
+def test_only_what_commits_is_enqueued(jobs, bare, db, options):
+    with bare.configured(**options):
         kept = commit_one_and_roll_one_back(jobs)
     assert [event.message_id for event in db.replay(f"{bare.prefix}.default")] == [kept.id]
 
@@ -738,7 +739,7 @@ def test_a_bad_flag_is_explained(words, text):
     [
         ({"host": "db"}, "unknown option 'host'"),
         ({"outbox": "no"}, "must be a bool"),
-        ({"outbox": True, "on_commit": True}, "not both"),
+        ({"on_commit": False}, "delete 'on_commit'"),
         ({"outbox": True, "database": "other"}, "DATABASES has no 'other'"),
         ({"wait_for_databases": "default"}, "must be a list of names"),
         ({"prefix": "a.b"}, "prefix must be"),
@@ -964,21 +965,85 @@ def test_a_subclass_can_have_a_task_class_of_its_own(site):
     assert Backend("default", settings.TASKS["default"]).task_class is Audited
 
 
-@pytest.mark.parametrize(
-    ("options", "block", "count"),
-    [
-        ({}, transaction.atomic, 1),
-        ({}, nullcontext, 0),
-        ({"on_commit": False}, transaction.atomic, 0),
-        ({"outbox": False}, transaction.atomic, 0),
-    ],
-)
-def test_enqueueing_in_a_transaction_warns_once_by_default(bare, caplog, options, block, count):
-    import_module("chronosdb.contrib.django.backend")._warned_of.clear()
-    with bare.configured(**options), block():
-        for _ in range(2):
-            set_up_django().echo.enqueue()
-    assert caplog.text.count("set 'outbox': True") == count
+def immediate_sqlite(folder):
+    return database_at(f"sqlite:///{folder}/db") | {"OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+
+
+def rows_in_outbox():
+    table = Table(adapt(connections["default"]))
+    return table.backlog().waiting if table.exists() else 0
+
+
+@pytest.mark.long
+def test_by_default_a_committed_task_needs_no_node(jobs, bare, postgresql):
+    bare.server = f"127.0.0.1:{free_port()}"
+    with bare.configured(database_at(postgresql)):
+        call_command("migrate", verbosity=0)
+        with transaction.atomic():
+            jobs.echo.enqueue()
+        assert rows_in_outbox() == 1
+
+
+@pytest.mark.long
+def test_a_worker_starts_without_the_table_and_relays_it_later(jobs, bare, db, postgresql):
+    with bare.configured(database_at(postgresql)), bare.worker() as worker:
+        early = commit_one_and_roll_one_back(jobs, "SUCCESSFUL")
+        call_command("migrate", verbosity=0)
+        late = commit_one_and_roll_one_back(jobs, "SUCCESSFUL")
+        assert "relay failed" not in worker.output
+    assert [one.message_id for one in db.replay(f"{bare.prefix}.default")] == [early.id, late.id]
+
+
+def test_a_project_without_the_table_is_told_once(jobs, bare, tmp_path, caplog):
+    import_module("chronosdb.contrib.django.backend")._warn_once.cache_clear()
+    with bare.configured(immediate_sqlite(tmp_path)):
+        commit_one_and_roll_one_back(jobs)
+    assert caplog.text.count("manage.py migrate") == 1
+
+
+@pytest.mark.parametrize("case", ["no transaction", "refused", "deferred", "another server"])
+def test_the_default_leaves_out_an_outbox_that_does_not_fit(jobs, bare, db, tmp_path, case):
+    database = immediate_sqlite(tmp_path) | ({"OPTIONS": {}} if case == "deferred" else {})
+    others = {"other": backend("127.0.0.1:1", "other")} if case == "another server" else {}
+    with (
+        bare.configured(database, **({"outbox": False} if case == "refused" else {})),
+        override_settings(TASKS=settings.TASKS | others),
+    ):
+        Table(adapt(connections["default"])).create()
+        with nullcontext() if case == "no transaction" else transaction.atomic():
+            result = jobs.echo.enqueue()
+    assert db.get(f"{bare.prefix}.default", result.id)
+
+
+def test_a_task_follows_the_transaction_of_another_database(jobs, site, tmp_path):
+    databases = {"default": connections.settings["default"], "other": immediate_sqlite(tmp_path)}
+    connections.settings = connections.configure_settings(databases)
+    with transaction.atomic("other"):
+        result = jobs.echo.enqueue()
+        transaction.set_rollback(True, "other")
+    connections["other"].close()
+    del connections["other"]
+    with does_not_exist():
+        site.backend.get_result(result.id)
+
+
+def test_a_manual_transaction_takes_its_task_back(jobs, bare, tmp_path):
+    with bare.configured(immediate_sqlite(tmp_path)):
+        call_command("migrate", verbosity=0)
+        transaction.set_autocommit(False)
+        result = jobs.echo.enqueue()
+        transaction.rollback()
+        with does_not_exist():
+            result.refresh()
+
+
+@pytest.mark.usefixtures("site")
+def test_a_manual_transaction_without_the_outbox_loses_no_task(jobs):
+    transaction.set_autocommit(False)
+    with transaction.atomic():
+        result = jobs.echo.enqueue()
+    transaction.commit()
+    assert jobs.echo.get_result(result.id).status == "READY"
 
 
 def run_next(site, db):

@@ -115,7 +115,7 @@ def output_of(directory, *words):
         return program.output
 
 
-def start_project(directory, server, dsn=None):
+def start_project(directory, server, dsn=None, **options):
     """Follow the Django guide in a project from `startproject`, and place one order."""
     settings, migrate, tasks, *_ = blocks("django")
     output_of(directory, "django-admin", "startproject", "store", ".")
@@ -125,9 +125,11 @@ def start_project(directory, server, dsn=None):
         if dsn:
             file.write(f"DATABASES['default'] = {database_at(dsn)}\n")
         file.write(settings.body.replace(ADDRESS, server))
+        file.write(f"TASKS['default']['OPTIONS'] |= {options}\n")
     (directory / "shop.py").write_text(tasks.body.replace("django.tasks", FRAMEWORK))
     output_of(directory, *shlex.split(migrate.body))
-    output_of(directory, "python", "manage.py", "shell", "-c", "import shop; shop.place(7)")
+    place = "import shop, django.db; django.db.transaction.atomic(shop.place)(7)"
+    output_of(directory, "python", "manage.py", "shell", "-c", place)
 
 
 _REQUESTS = """
@@ -231,9 +233,14 @@ Committing = type("Committing", (TransactionTestCase,), own)
 
 
 @pytest.mark.long
-def test_a_test_case_runs_its_own_tasks_and_none_of_development(tmp_path, dsn):
+@pytest.mark.parametrize(
+    ("dsn", "options"),
+    [("sqlite", {"outbox": True}), ("postgresql", {"outbox": True}), ("postgresql", {})],
+    indirect=["dsn"],
+)
+def test_a_test_case_runs_its_own_tasks_and_none_of_development(tmp_path, dsn, options):
     [example] = [one.body for one in blocks("testing") if "TestCase" in one.body]
-    start_project(tmp_path, f"127.0.0.1:{free_port()}", dsn)
+    start_project(tmp_path, f"127.0.0.1:{free_port()}", dsn, **options)
     (tmp_path / "test_shop.py").write_text(example + _MORE_TESTS)
     assert "Ran 10 tests" in output_of(tmp_path, "python", "manage.py", "test")
     with open_table(dsn) as table:

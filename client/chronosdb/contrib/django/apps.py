@@ -26,5 +26,5 @@ class ChronosConfig(AppConfig):
 
 def _create_outbox(using: str, **_signal: Any) -> None:
     for backend in project_framework().backends.all():
-        if isinstance(backend, ChronosBackend) and backend.config.outbox_database == using:
+        if isinstance(backend, ChronosBackend) and backend.outbox_database == using:
             outbox.create_table(connections[using])

@@ -1,21 +1,20 @@
 """`ChronosBackend`: enqueueing tasks and reading their results."""
 
 import logging
-import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
+from django.db import connections
 from django.utils import timezone
 
 from chronosdb.client import NotFound, Story
 from chronosdb.contrib import outbox
-from chronosdb.contrib.django import databases, records, recurring
+from chronosdb.contrib.django import committing, records, recurring
 from chronosdb.contrib.django.config import SCHEDULES, Config
 from chronosdb.contrib.django.frameworks import (
     FRAMEWORKS,
@@ -30,8 +29,14 @@ from chronosdb.contrib.outbox.table import Table
 
 _BaseTaskBackend: Final[Any] = FRAMEWORKS[0].backend_class
 _log: Final = logging.getLogger("chronosdb.django")
-#: By process id: the task that has caused the warning about transactions.
-_warned_of: Final[dict[int, str]] = {}
+_NO_TABLE: Final = (
+    "the database %r has no outbox table, so a task is lost if its process or the node fails right"
+    " after the commit: run `manage.py migrate`, or set the option 'outbox' to False"
+)
+_TOO_EARLY: Final = (
+    "%s is sent at once, because Django reports no commit while autocommit is off: begin the"
+    " transaction with atomic(), or use the outbox"
+)
 
 
 class TaskAbandoned(Exception):
@@ -70,11 +75,11 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         if self.config.outbox and connections[self.config.database].vendor not in DIALECTS:
             yield checks.Error(
                 f"The outbox of TASKS[{self.alias!r}] needs PostgreSQL or SQLite.",
-                hint="Use the option 'on_commit' instead.",
+                hint="Delete the option 'outbox'.",
                 id="chronosdb.E001",
             )
         for other in self.sharing_outbox():
-            if (other.config.server, other.config.token) != (self.config.server, self.config.token):
+            if not self._connects_like(other):
                 yield checks.Warning(
                     f"TASKS[{self.alias!r}] and TASKS[{other.alias!r}] share one outbox table, so"
                     " either worker sends the tasks of both to its own server, as its own user.",
@@ -96,17 +101,38 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             for text in recurring.mismatched_arguments(self):
                 yield checks.Warning(text, hint="Correct 'args' or 'kwargs'.", id="chronosdb.W003")
 
+    @property
+    def outbox_database(self) -> str | None:
+        """The alias of the SQL database whose outbox this back end uses, if it uses one.
+
+        By default it does if the database suits a relay, and any worker's relay would do.
+        """
+        uses = self.config.outbox
+        if uses is None:
+            uses = committing.suits_relay(connections[self.config.database]) and all(
+                self._connects_like(one)
+                for one in self._on_database()
+                if one.config.outbox is not False
+            )
+        return self.config.database if uses else None
+
     def sharing_outbox(self) -> list[ChronosBackend]:
         """Return the back ends that use this one's outbox table, itself included."""
+        others = self._on_database() if self.outbox_database else ()
+        return [one for one in others if one.outbox_database]
+
+    def _on_database(self) -> list[ChronosBackend]:
         return [
-            other
-            for other in (project_framework().backends.all() if self.config.outbox else ())
-            if isinstance(other, ChronosBackend)
-            and other.config.outbox_database == self.config.database
+            one
+            for one in project_framework().backends.all()
+            if isinstance(one, ChronosBackend) and one.config.database == self.config.database
         ]
 
+    def _connects_like(self, other: ChronosBackend) -> bool:
+        return (other.config.server, other.config.token) == (self.config.server, self.config.token)
+
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Store a task, or with the option `on_commit` or `outbox`, do so if SQL commits.
+        """Store a task, or inside a SQL transaction, do so if that commits.
 
         Raises:
             TypeError, ValueError: the arguments are not JSON, or are too large.
@@ -130,40 +156,43 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             key = key_of(task, args, kwargs)
             event["key"] = None if key is None else str(key) or None
         announce = partial(framework.signals.task_enqueued.send, type(self), task_result=result)
-        if self.config.outbox:
-            event["meta"] |= self.topics.creation_header(task.queue_name)
-            outbox.publish(connections[self.config.database], topic, **event)
-            self._after_commit(announce)
-        elif self.config.on_commit:
-            self._after_commit(partial(self.topics.publish, topic, **event))
-            self._after_commit(announce)
-        else:
-            self._warn_if_early(result)
-            self.topics.publish(topic, **event)
-            announce()
+        self._send(task.queue_name, topic, event, announce)
         return result
 
-    def _warn_if_early(self, result: Any) -> None:
-        """Log once that tasks do not wait for a commit, unless the project has chosen that."""
-        if {"outbox", "on_commit"} & self.options.keys() or not databases.is_in_transaction():
+    def _send(
+        self, queue: str, topic: str, event: dict[str, Any], announce: Callable[[], object]
+    ) -> None:
+        """Store a task's event and announce it, or have this thread's transaction do so."""
+        connection = committing.open_transaction(self.config.database)
+        send: Callable[[], object] = partial(self.topics.publish, topic, **event)
+        is_stored = False
+        if self.config.outbox or self._has_outbox(connection):
+            event["meta"] |= self.topics.creation_header(queue)
+            own = connections[self.config.database]
+            send = partial(outbox.publish, own, topic, **event)
+            if is_stored := connection is own:
+                send()
+        finish = committing.AfterCommit(*([announce] if is_stored else [send, announce]))
+        if connection is not None and committing.reports_commit(connection):
+            connection.on_commit(finish)
             return
-        if _warned_of.setdefault(os.getpid(), result.id) == result.id:
-            _log.warning(
-                "%s was enqueued inside a transaction, so it can run before the commit, or despite"
-                " a rollback. In TASKS[%r]['OPTIONS'], set 'outbox': True and run migrate, or set"
-                " 'on_commit': True. To keep this behavior, set 'on_commit': False",
-                result.task.module_path,
-                self.alias,
-            )
+        if connection is not None and not is_stored:
+            _warn_once(_TOO_EARLY, event["meta"]["task"])
+        finish()
 
-    def _after_commit(self, function: partial[Any]) -> None:
-        transaction.on_commit(function, using=self.config.database)
+    def _has_outbox(self, connection: Any) -> bool:
+        """Tell whether there is a transaction, and it can write a task to the outbox."""
+        if connection is None or connection.alias != self.outbox_database:
+            return False
+        if not (exists := committing.has_outbox_table(connection)):
+            _warn_once(_NO_TABLE, connection.alias)
+        return exists
 
     def get_result(self, result_id: str) -> Any:
         """Return a task's current state, or raise TaskResultDoesNotExist."""
         if is_result_id(result_id):
             result = self._from_node(result_id)
-            if result is None and self.config.outbox:
+            if result is None and self.outbox_database is not None:
                 # The relay may move the row between two of these reads.
                 result = self._from_outbox(result_id) or self._from_node(result_id)
             if result is not None:
@@ -211,7 +240,8 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
 
     def _from_outbox(self, result_id: str) -> Any:
         """Return the result of a task that is still in the outbox table, or None if it is not."""
-        found = Table(adapt(connections[self.config.database])).find(result_id)
+        table = Table(adapt(connections[self.config.database]))
+        found = table.find(result_id) if self.config.outbox or table.exists() else None
         if found is None:
             return None
         payload, error = found
@@ -219,6 +249,11 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         if error is not None:
             records.fail(result, TaskAbandoned(f"the task is parked in the outbox: {error}"))
         return result
+
+
+@cache
+def _warn_once(text: str, subject: str) -> None:
+    _log.warning(text, subject)
 
 
 def why_abandoned(story: Story) -> str | None:

@@ -37,9 +37,10 @@ class Config:
     timeout: int | float | str | dt.timedelta
     #: The start of the names of all topics.
     prefix: str
-    on_commit: bool
-    outbox: bool
-    #: The SQL database whose transactions `on_commit` and `outbox` follow.
+    #: Whether all tasks go through the outbox, or none. By default, those of a transaction do if
+    #: they can.
+    outbox: bool | None
+    #: The SQL database that has the outbox.
     database: str
     #: The SQL databases that must answer before a task starts.
     wait_for_databases: tuple  # type: ignore[type-arg]  # `isinstance` takes no parameters.
@@ -63,6 +64,11 @@ class Config:
         """Check the options without connecting. Raises ImproperlyConfigured."""
         where = f"TASKS[{alias!r}]['OPTIONS']"
         names = [*(one.name for one in fields(cls) if one.name != "layouts"), *OPTIONS, SCHEDULES]
+        if "on_commit" in options:
+            raise ImproperlyConfigured(
+                f"{where}: delete 'on_commit', because a task now always waits for its transaction;"
+                " to send it without the outbox, set 'outbox': False"
+            )
         if unknown := [name for name in options if name not in names]:
             raise ImproperlyConfigured(
                 f"{where} has the unknown option {unknown[0]!r}; use {', '.join(names)}"
@@ -75,8 +81,7 @@ class Config:
             or (_is_on("CHRONOS_TLS_EXTERNAL") and "external"),
             "timeout": 10.0,
             "prefix": "django" if alias == "default" else re.sub(r"(?a)\W", "-", f"django-{alias}"),
-            "on_commit": False,
-            "outbox": False,
+            "outbox": None,
             "database": "default",
             "dead_letters": False,
             "lean_results": False,
@@ -93,14 +98,12 @@ class Config:
             raise ImproperlyConfigured(f"{where}: schedules must be a dict of entries by name")
         for name, kind in _types_of(cls).items():
             if not isinstance(values[name], kind):
-                expected = getattr(kind, "__name__", kind)
+                expected = kind.__name__ if isinstance(kind, type) else kind
                 raise ImproperlyConfigured(f"{where}: {name} must be a {expected}")
         config = cls(**values)
         if not re.fullmatch(r"(?a)[\w-]{1,100}", config.prefix):
             raise ImproperlyConfigured(f"{where}: prefix must be letters, digits, '_' or '-'")
-        if config.on_commit and config.outbox:
-            raise ImproperlyConfigured(f"{where}: choose on_commit or outbox, not both")
-        if (config.on_commit or config.outbox) and config.database not in settings.DATABASES:
+        if (config.outbox or "database" in options) and config.database not in settings.DATABASES:
             raise ImproperlyConfigured(f"{where}: DATABASES has no {config.database!r}")
         if not 1 <= config.max_attempts <= _ATTEMPTS_MAX:
             raise ImproperlyConfigured(f"{where}: max_attempts must be from 1 to {_ATTEMPTS_MAX}")
@@ -134,11 +137,6 @@ class Config:
         `unit` is a random number from 0 to 1, which shortens the wait by up to a fifth.
         """
         return float(min(self.backoff * 2 ** (failures - 1), self.backoff_max) * (1 - unit / 5))
-
-    @property
-    def outbox_database(self) -> str | None:
-        """The alias of the SQL database that has the outbox table, if there is one."""
-        return self.database if self.outbox else None
 
 
 def _aliases(where: str, given: object) -> tuple[str, ...]:

@@ -20,14 +20,6 @@ _spares: Final = WeakKeyDictionary[Any, Any]()
 _SPARE_AGE_S: Final = 60
 
 
-def is_in_transaction() -> bool:
-    """Tell whether this thread has a transaction on any database. This opens no connection."""
-    return any(
-        one.in_atomic_block or (one.connection is not None and not one.autocommit)
-        for one in connections.all(initialized_only=True)
-    )
-
-
 @contextmanager
 def fresh_connections() -> Iterator[None]:
     """Treat this thread's SQL connections as Django does around a request."""

@@ -11,6 +11,7 @@ from django.db import connections
 from chronosdb.client import sync
 from chronosdb.contrib.django import databases
 from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.committing import suits_relay
 from chronosdb.contrib.outbox.deadline import Deadline
 from chronosdb.contrib.outbox.dsn import LIBPQ_DEFAULTS
 from chronosdb.contrib.outbox.relay import PROBE_TIMEOUT_S, Relay, log
@@ -30,13 +31,9 @@ def check_table(alias: str) -> None:
 
 
 def warn_of_sqlite_locks(alias: str) -> None:
-    """Log the remedy if a relay's writes would fail the project's transactions.
-
-    SQLite does not wait for a writer if a deferred transaction has already read.
-    """
+    """Log the remedy if a relay's writes would fail the project's transactions."""
     connection = connections[alias]
-    mode = str(connection.settings_dict["OPTIONS"].get("transaction_mode")).upper()
-    if connection.vendor == "sqlite" and mode not in {"IMMEDIATE", "EXCLUSIVE"}:
+    if connection.vendor == "sqlite" and not suits_relay(connection):
         log.warning(
             "beside the outbox relay, requests can fail with 'database is locked': add"
             " 'transaction_mode': 'IMMEDIATE' to DATABASES[%r]['OPTIONS']",
@@ -61,7 +58,8 @@ def relaying(
         config.server, token=config.token, tls=config.tls, timeout=PROBE_TIMEOUT_S, lazy=True
     )
     relay = Relay(backend.topics.db, prepare, probe)
-    with Service(relay, partial(_connect, config.database), poll_ms).running(http):
+    connect = partial(_connect, config.database)
+    with Service(relay, connect, poll_ms, needs_table=bool(config.outbox)).running(http):
         yield
 
 

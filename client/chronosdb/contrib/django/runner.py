@@ -223,7 +223,7 @@ class Runner:
         """
         is_dead = self._backend.config.dead_letters and not event.is_stopping
         payload = records.encode(result, event.schedule_ts, is_dead=is_dead)
-        self._save_patiently(result.id, key, payload, event)
+        self._save_patiently(result.id, key, payload)
         if event.has_seen_stop:
             return
         try:
@@ -276,7 +276,7 @@ class Runner:
             exc_info=error,
         )
         records.update(result, status="READY", finished_at=None)
-        self._save_patiently(result.id, key, self._unfinished(result, event), event)
+        self._save_patiently(result.id, key, self._unfinished(result, event))
         if event.expires_ts is not None:
             with _waiting_out_outages():
                 self._watch(result, event.message_id)
@@ -347,7 +347,7 @@ class Runner:
         """
         # A stopping task that has not asked is still acked. A transaction stores its payload twice.
         if event.is_stopping or self._backend.config.lean_results:
-            self._save_patiently(result_id, key, payload, event)
+            self._save_patiently(result_id, key, payload)
             return
         try:
             with event.transaction() as tx:
@@ -356,15 +356,13 @@ class Runner:
                 )
         except ChronosError as error:
             _log.warning("task %r has finished, but was not acked: %r", result_id, error)
-            self._save_patiently(result_id, key, payload, event)
+            self._save_patiently(result_id, key, payload)
 
-    def _save_patiently(
-        self, result_id: str, key: bytes | None, payload: bytes, event: SyncDelivery
-    ) -> None:
+    def _save_patiently(self, result_id: str, key: bytes | None, payload: bytes) -> None:
         """Save a result, and keep trying through an outage of up to `_SAVE_ATTEMPTS` timeouts."""
         for attempts_left in reversed(range(_SAVE_ATTEMPTS)):
             try:
-                if key is None or not self._is_erased(result_id, event):
+                if key is None or not self._is_erased(result_id, key, payload):
                     self._topics.save_result(result_id, key, payload)
             except ChronosError as error:
                 if not (error.retryable and attempts_left):
@@ -372,12 +370,14 @@ class Runner:
             else:
                 return
 
-    def _is_erased(self, result_id: str, event: SyncDelivery) -> bool:
+    def _is_erased(self, result_id: str, key: bytes, payload: bytes) -> bool:
         """Tell whether a running task's result and event are both gone. A save would undo that."""
         with suppress(NotFound):
             return not (
                 self._topics.saved_event(result_id)
-                or self._topics.db.get(event.topic, event.message_id, key=event.key)
+                or self._topics.db.get(
+                    self._topics.of(*records.queue_of(payload)), result_id, key=key
+                )
             )
         return False
 

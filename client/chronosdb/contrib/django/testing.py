@@ -13,6 +13,7 @@ from django.utils import timezone, translation
 from chronosdb.client import ConnectionLost
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.committing import AfterCommit
 from chronosdb.contrib.django.frameworks import project_framework
 from chronosdb.contrib.django.runner import Runner
 from chronosdb.contrib.django.topics import BANDS, GROUP, shared_topics
@@ -31,12 +32,13 @@ _RUNS_MAX: Final = 10_000
 def tasks_on(server: str) -> Iterator[Callable[[], int]]:
     """Point every `ChronosBackend` at a test's node, and yield a function that runs the due tasks.
 
-    The function relays the outbox rows that this thread's connections see, committed or not. It also
+    The function includes the tasks of this thread's open transactions, as if they had committed. It also
     runs the tasks that those tasks enqueue, and returns the number of runs.
     """
     tasks = dict(project_framework().backends.settings)
     for backend in _backends():
         options = {**backend.options, "server": server, "token": None, "tls": False}
+        options["outbox"] = bool(backend.config.outbox)  # A test may have no access to the table.
         tasks[backend.alias] = {**tasks[backend.alias], "OPTIONS": options}
     with override_settings(TASKS=tasks):
         backends = _backends()
@@ -69,6 +71,7 @@ def _run_next(backend: ChronosBackend, drained: dict[str, int]) -> bool:
     `drained` has the topics in which only retries wait, with their numbers of fired events.
     """
     topics = backend.topics
+    _send_uncommitted()
     if backend.config.outbox:
         _relay(backend)
     existing = {one.name for one in topics.db.topics()}
@@ -93,6 +96,14 @@ def _run_task(backend: ChronosBackend, event: SyncDelivery) -> None:
     with translation.override(None), timezone.override(None):
         translation.deactivate()
         _OwnRunner(backend, "test").run_task(event)
+
+
+def _send_uncommitted() -> None:
+    """Send the tasks that wait for a `TestCase`'s transaction, which never commits."""
+    for connection in connections.all(initialized_only=True):
+        for _savepoints, callback, _robust in list(connection.run_on_commit):
+            if isinstance(callback, AfterCommit):
+                callback()
 
 
 def _relay(backend: ChronosBackend) -> None:

@@ -31,15 +31,22 @@ class Service:
         relay: The relay.
         connect: Opens a SQL connection in autocommit mode. Several threads call it.
         poll_ms: The time between looks at an empty table.
+        needs_table: Whether a missing table is a failure. Otherwise the relay waits for it silently.
     """
 
     def __init__(
-        self, relay: Relay, connect: Callable[[], AbstractContextManager[object]], poll_ms: int
+        self,
+        relay: Relay,
+        connect: Callable[[], AbstractContextManager[object]],
+        poll_ms: int,
+        *,
+        needs_table: bool = True,
     ) -> None:
         if not 1 <= poll_ms <= POLL_MAX_MS:
             raise InvalidArgument(f"--poll must be from 1 to {POLL_MAX_MS} ms, not {poll_ms}")
         self._relay = relay
         self._connect = connect
+        self._needs_table = needs_table
         self._poll_s = poll_ms / 1000
         self._deadline = Deadline()
         self._scout = Scout(self._open_table)
@@ -69,8 +76,10 @@ class Service:
         while not pause(delay_s):
             try:
                 with self._connect() as connection, self._deadline.guarding(connection) as sql:
-                    self._use(Table(sql), pause)
-                delay_s = 0
+                    table = Table(sql)
+                    if is_usable := self._needs_table or table.exists():
+                        self._use(table, pause)
+                delay_s = 0 if is_usable else _RETRY_MAX_S
             except Exception as error:  # noqa: BLE001 - each SQL driver has its own classes
                 if pause(0):
                     return

@@ -112,7 +112,7 @@ def _recognize(connection: Any) -> Sql:
     if isinstance(connection, sqlite3.Connection):
         return Sql("sqlite", "qmark", partial(_with_cursor, connection))
     if hasattr(connection, "vendor"):  # Django
-        creator = "`manage.py migrate` if TASKS has the option 'outbox', or `chronos outbox init`"
+        creator = "`manage.py migrate` if TASKS uses the outbox, or `chronos outbox init`"
         return Sql(connection.vendor, "format", partial(_with_cursor, connection), creator)
     if _is_psycopg(connection):
         return Sql("postgresql", "format", partial(_with_cursor, connection))

@@ -173,7 +173,7 @@ class Command(BaseCommand):
 
 def _relays(backend: ChronosBackend, options: dict[str, Any]) -> bool:
     """Check the settings and flags for the outbox, and return whether this worker relays it."""
-    relays = backend.config.outbox and not options["no_relay"]
+    relays = backend.outbox_database is not None and not options["no_relay"]
     if options.get("http") is not None and not relays:
         raise CommandError(
             "--http serves a relay's metrics: set 'outbox': True, and omit --no-relay"
@@ -207,7 +207,7 @@ def _prepare(
     for band in BANDS:
         for queue in queues:
             topics.create(topics.of(queue, band))
-    if relays:
+    if relays and backend.config.outbox:
         check_table(backend.config.database)
     return queues
 
