@@ -123,10 +123,17 @@ def leave_a_broken_connection():
 
 
 @task
-def query():
+def query(statement="SELECT 7"):
     with connection.cursor() as cursor:
-        cursor.execute("SELECT 7")
+        cursor.execute(statement)
         return cursor.fetchone()[0]
+
+
+@task(takes_context=True)
+def query_after_moving(context, folder):
+    if context.attempt == 1:
+        Path(folder).rename(f"{folder}-moved")
+    return query.func()
 
 
 def not_a_task(path):

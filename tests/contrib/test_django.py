@@ -21,7 +21,7 @@ from django.db.backends.signals import connection_created
 from django.test import override_settings
 from django.utils import timezone, translation
 
-from chronosdb.client import ConnectionLost, sync
+from chronosdb.client import ConnectionLost, Reject, RetryLater, sync
 from chronosdb.contrib.outbox.dsn import connect
 from chronosdb.contrib.outbox.sql import adapt
 from chronosdb.contrib.outbox.table import Table
@@ -227,16 +227,10 @@ class TestWithOneWorker:
 
     @pytest.mark.long
     @pytest.mark.usefixtures("worker")
-    def test_an_event_that_names_no_task_is_a_dead_letter(self, jobs, db, tmp_path):
-        record = json.loads(db.get("shared.default", jobs.echo.enqueue().id).payload)
-        record |= {"task": f"{jobs.__name__}.not_a_task", "args": [str(tmp_path / "ran")]}
-        db.publish("shared.default", json=record)
+    def test_an_event_that_is_no_record_is_a_dead_letter(self, db):
         db.publish("shared.default", b"\xff")
-        until(lambda: len(list(db.dlq.list("shared.default"))) == 2)
-        reasons = [letter.reason for letter in db.dlq.list("shared.default")]
-        assert all(reason.startswith("cannot load the task") for reason in reasons)
-        assert "is not a task" in reasons[0]
-        assert not (tmp_path / "ran").exists()
+        [letter] = until(lambda: list(db.dlq.list("shared.default")))
+        assert letter.reason.startswith("cannot load the task")
 
 
 @pytest.mark.long
@@ -284,16 +278,37 @@ def enqueue_unknown_task(jobs, site, db, **options):
 
 
 @pytest.mark.parametrize("is_occurrence", [False, True])
-@pytest.mark.soak
+@pytest.mark.long
 def test_a_task_of_a_new_release_waits_for_a_worker_that_has_it(jobs, bare, db, is_occurrence):
     header = import_module("chronosdb.contrib.django.recurring").DECLARED_BY
     meta = {header: bare.prefix} if is_occurrence else {}
-    with bare.configured(unknown_task_wait=0 if is_occurrence else 60) as site:
+    with bare.configured() as site:
         event = enqueue_unknown_task(jobs, site, db, meta=meta)
         with site.worker():
             until(lambda: (own := db.story(*event).of("django")) and own.state == "retrying")
             (site.directory / "newer.py").write_text("from tests.contrib.django_jobs import echo")
             until(lambda: db.story(*event).of("django").state == "acked")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("path", ["newer.echo", "tests.contrib.django_jobs.not_a_task"])
+def test_an_unknown_task_fails_after_an_hour(jobs, bare, db, path, tmp_path):
+    with bare.configured():
+        topic = f"{bare.prefix}.default"
+        record = json.loads(db.get(topic, jobs.echo.enqueue().id).payload)
+        db.cancel_where(topic, queued=True)
+        db.publish(topic, json=record | {"task": path, "args": [str(tmp_path / "ran")]})
+        runner = import_module("chronosdb.contrib.django.runner").Runner(bare.backend, "test")
+        waited_s = 0
+        with db.consume(topic, group="django", mode="shared") as events, pytest.raises(Reject):  # noqa: PT012
+            while waited_s < 7200:
+                try:
+                    runner.run_task(event := events.receive(20))
+                except RetryLater as wait:
+                    waited_s += wait.delay
+                    event.nack(0, counts=False)
+    assert 3600 <= waited_s < 3630
+    assert not (tmp_path / "ran").exists()
 
 
 @pytest.mark.soak
@@ -1146,7 +1161,7 @@ def test_a_failure_is_logged_once(jobs, site, config):
 def test_a_task_waits_for_its_database(jobs, bare, db, tmp_path, timeout):
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "volume/db")}
     with (
-        bare.configured(database, wait_for_databases=["default"]),
+        bare.configured(database),
         bare.worker("--timeout", timeout),
     ):
         result = jobs.query.enqueue()
@@ -1155,6 +1170,42 @@ def test_a_task_waits_for_its_database(jobs, bare, db, tmp_path, timeout):
         (tmp_path / "volume").mkdir()
         assert finished(result).return_value == 7
     assert result.attempts == 1
+
+
+@pytest.mark.long
+def test_a_task_that_an_outage_breaks_runs_again(jobs, bare, db, tmp_path):
+    (volume := tmp_path / "volume").mkdir()
+    with bare.configured(database_at(f"sqlite:///{volume}/db")):
+        result = jobs.query_after_moving.enqueue(str(volume))
+        with bare.worker():
+            until(
+                lambda: (
+                    (own := db.story(f"{bare.prefix}.default", result.id).of("django"))
+                    and own.failures
+                )
+            )
+            volume.mkdir()
+            assert finished(result).return_value == 7
+
+
+def test_a_sql_error_fails_its_task_while_the_database_answers(jobs, site, db):
+    result = jobs.query.enqueue("SELECT missing")
+    run_next(site, db)
+    assert finished(result).errors[0].exception_class is OperationalError
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("database", "options"),
+    [
+        ({"ENGINE": "django.db.backends.dummy"}, {}),
+        (database_at("sqlite:///missing/db"), {"wait_for_databases": []}),
+    ],
+    ids=["no database", "no wait"],
+)
+def test_a_task_can_run_without_a_database(jobs, bare, database, options):
+    with bare.configured(database, **options), bare.worker():
+        assert finished(jobs.echo.enqueue()).status == "SUCCESSFUL"
 
 
 @pytest.mark.long

@@ -23,6 +23,8 @@ _ATTEMPTS_MAX: Final = 100
 #: The longest wait. It must stay well below a week, for which the result that counts the attempts
 #: is kept.
 _BACKOFF_MAX_S: Final = 86_400
+#: What Django fills in for a project without a database.
+_NO_ENGINE: Final = "django.db.backends.dummy"
 #: Django makes a back end for each task that a worker runs, and evaluating annotations is slow.
 _types_of: Final[Callable[[type], dict[str, Any]]] = cache(get_type_hints)
 
@@ -40,7 +42,7 @@ class Config:
     #: Whether all tasks go through the outbox, or none. By default, those of a transaction do if
     #: they can.
     outbox: bool | None
-    #: The SQL database that has the outbox.
+    #: The project's main SQL database, which has the outbox.
     database: str
     #: The SQL databases that must answer before a task starts.
     wait_for_databases: tuple  # type: ignore[type-arg]  # `isinstance` takes no parameters.
@@ -88,12 +90,12 @@ class Config:
             "max_attempts": 1,
             "backoff": 10.0,
             "backoff_max": 3600.0,
-            "unknown_task_wait": 0,
+            "unknown_task_wait": 3600,
             "key": None,
             "layouts": _layouts(where, options),
         }
         values: dict[str, Any] = defaults | {k: v for k, v in options.items() if k not in OPTIONS}
-        values["wait_for_databases"] = _aliases(where, options.get("wait_for_databases", ()))
+        values["wait_for_databases"] = _awaited(where, options, values["database"])
         if not isinstance(values.pop(SCHEDULES, {}), Mapping):
             raise ImproperlyConfigured(f"{where}: schedules must be a dict of entries by name")
         for name, kind in _types_of(cls).items():
@@ -139,8 +141,15 @@ class Config:
         return float(min(self.backoff * 2 ** (failures - 1), self.backoff_max) * (1 - unit / 5))
 
 
-def _aliases(where: str, given: object) -> tuple[str, ...]:
+def _awaited(where: str, options: Mapping[str, Any], database: object) -> tuple[str, ...]:
+    """Return the databases that tasks wait for: by default `database`, if the project has it."""
     known = list(settings.DATABASES)
+    usual = [
+        one
+        for one in known
+        if one == database and settings.DATABASES[one].get("ENGINE", _NO_ENGINE) != _NO_ENGINE
+    ]
+    given = options.get("wait_for_databases", usual)
     if not isinstance(given, list | tuple) or any(alias not in known for alias in given):
         raise ImproperlyConfigured(
             f"{where}: wait_for_databases must be a list of names from DATABASES, such as {known}"

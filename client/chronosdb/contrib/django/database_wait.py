@@ -1,10 +1,12 @@
 """The option `wait_for_databases`: a task waits, without using an attempt, while one is down."""
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from concurrent.futures import Future
 from contextvars import ContextVar
 from typing import Final
+
+from django.db import InterfaceError, OperationalError, close_old_connections
 
 from chronosdb.client import RetryLater
 from chronosdb.client.sync import SyncDelivery
@@ -30,6 +32,14 @@ def wait_for_databases(aliases: Iterable[str], event: SyncDelivery) -> None:
     reason = reason or "the databases have answered only after the timeout"
     _log.warning("task %r waits: %r", event.message_id, reason)
     raise RetryLater(0, reason, counts=False)
+
+
+def excuse_outage(aliases: Collection[str], error: BaseException) -> None:
+    """Raise RetryLater if a task has failed because one of the databases went down under it."""
+    if aliases and isinstance(error, OperationalError | InterfaceError):
+        close_old_connections()  # A task that has only broken its own connection has failed.
+        if reason := why_unreachable(aliases):
+            raise RetryLater(0, reason, counts=False) from error
 
 
 async def excuse_waiting(_job: object, call_next: Callable[[], Awaitable[object]]) -> object:

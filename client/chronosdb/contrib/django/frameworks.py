@@ -16,6 +16,10 @@ from django.core.exceptions import ImproperlyConfigured
 _NEEDS_BACKPORT: Final = "django-tasks 0.12 or later: pip install 'django-tasks>=0.12'"
 
 
+class NotATask(TypeError):
+    """An object lacks the decorator `@task`."""
+
+
 class Framework(NamedTuple):
     """The parts of one framework."""
 
@@ -106,8 +110,8 @@ def task_factory() -> Any:
 
 
 def framework_of(task: object) -> Framework:
-    """Return the framework whose class a task has. Raises TypeError for any other object."""
+    """Return the framework whose class a task has. Raises NotATask for any other object."""
     for framework in FRAMEWORKS:
         if isinstance(task, framework.base.Task):
             return framework
-    raise TypeError(f"a {type(task).__name__} is not a task: decorate the function with @task")
+    raise NotATask(f"a {type(task).__name__} is not a task: decorate the function with @task")

@@ -27,8 +27,8 @@ from chronosdb.contrib.django import databases, logs, records, telemetry
 from chronosdb.contrib.django.backend import ChronosBackend, TaskAbandoned, why_abandoned
 from chronosdb.contrib.django.cancelling import CANCELLER, Interrupted, Stopped
 from chronosdb.contrib.django.current import RUNNING
-from chronosdb.contrib.django.database_wait import wait_for_databases
-from chronosdb.contrib.django.frameworks import framework_of
+from chronosdb.contrib.django.database_wait import excuse_outage, wait_for_databases
+from chronosdb.contrib.django.frameworks import NotATask, framework_of
 from chronosdb.contrib.django.recurring import DECLARED_BY
 from chronosdb.contrib.django.stop_signal import StopSignal
 from chronosdb.contrib.django.topics import GROUP, occurrence_id
@@ -43,11 +43,9 @@ _SAVE_ATTEMPTS: Final = 60
 _WATCHES: Final = "django_watches"
 _WATCH_MIN_S: Final = 5.0
 _WATCH_MAX_S: Final = 300.0
-#: During a deployment, a new release's schedule fires while old workers still serve its queue. So
-#: an occurrence waits at least `_DEPLOY_S` for a worker that can import its task, and is offered
-#: again every `_OFFER_S`.
-_DEPLOY_S: Final = 300.0
-_OFFER_S: Final = 2.0
+#: During a deployment, old workers get a new release's tasks, and offer them to the others. The
+#: pause between two offers grows by a second each time, up to this.
+_OFFER_MAX_S: Final = 30
 
 
 class Runner:
@@ -135,8 +133,10 @@ class Runner:
             )
         except Exception as error:
             reason = f"cannot load the task: {type(error).__name__}: {error}"
-            if isinstance(error, ImportError) and self._may_wait_for_deploy(event):
-                raise RetryLater(_OFFER_S, reason, counts=False) from error
+            if isinstance(error, ImportError | NotATask) and (
+                pause_s := self._deploy_pause_s(event)
+            ):
+                raise RetryLater(pause_s, reason, counts=False) from error
             logs.print_if_hidden(_log, logging.WARNING, f"task {result_id!r}: {reason}")
             raise Reject(reason) from error
         if result.is_finished:
@@ -167,10 +167,11 @@ class Runner:
         is_lean = self._backend.config.lean_results and result.id == event.message_id
         return records.encode(result, is_lean=is_lean)
 
-    def _may_wait_for_deploy(self, event: SyncDelivery) -> bool:
-        """Tell whether to offer a task that cannot be imported to the other workers once more."""
-        least_s = _DEPLOY_S if DECLARED_BY in event.meta else 0
-        return (event.attempt - 1) * _OFFER_S < max(least_s, self._backend.config.unknown_task_wait)
+    def _deploy_pause_s(self, event: SyncDelivery) -> int | None:
+        """Return the seconds until an unknown task is offered again, or None if its wait is over."""
+        waited_s = sum(min(attempt, _OFFER_MAX_S) for attempt in range(1, event.attempt))
+        may_wait = waited_s < self._backend.config.unknown_task_wait
+        return min(event.attempt, _OFFER_MAX_S) if may_wait else None
 
     def _run(self, result: Any, key: bytes | None, event: SyncDelivery) -> None:
         """Call a task and send its signals. Then save its result, or have it retried."""
@@ -203,6 +204,8 @@ class Runner:
                 )
                 event.release()
                 return
+            if not has_returned:
+                excuse_outage(self._backend.config.wait_for_databases, error)
             records.fail(result, error)
             telemetry.describe(task.module_path, error)
             if not has_returned and (delay_s := self._retry_delay_s(result, event)) is not None:

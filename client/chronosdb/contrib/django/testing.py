@@ -38,7 +38,8 @@ def tasks_on(server: str) -> Iterator[Callable[[], int]]:
     tasks = dict(project_framework().backends.settings)
     for backend in _backends():
         options = {**backend.options, "server": server, "token": None, "tls": False}
-        options["outbox"] = bool(backend.config.outbox)  # A test may have no access to the table.
+        # A test may use only the databases that it names.
+        options |= {"outbox": bool(backend.config.outbox), "wait_for_databases": []}
         tasks[backend.alias] = {**tasks[backend.alias], "OPTIONS": options}
     with override_settings(TASKS=tasks):
         backends = _backends()
@@ -155,7 +156,6 @@ class _OwnRunner(Runner):
     @override
     @contextmanager
     def _with_databases(self, event: SyncDelivery) -> Iterator[None]:
-        # A test may use only the databases that it names, so probe none.
         with ExitStack() as stack:
             for connection in connections.all(initialized_only=True):
                 if connection.in_atomic_block:
