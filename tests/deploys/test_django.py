@@ -120,7 +120,7 @@ def test_the_thread_reports_an_unexpected_error_and_goes_on(start, monkeypatch, 
         raise KeyError("unexpected")
 
     monkeypatch.setattr(worker, "step", step)
-    monkeypatch.setattr("chronosdb.contrib.django.convergence.STEP_MS", 1)
+    monkeypatch.setattr("chronosdb.client.Releases.step_s", 0.001)
     with worker.running():
         assert steps.acquire(timeout=30)
         assert steps.acquire(timeout=5)

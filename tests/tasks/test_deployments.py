@@ -126,13 +126,6 @@ async def test_a_stored_catch_up_changes_only_if_the_code_names_one(db, given, s
     assert (await db.schedules.get("app.pay")).generation == first.generation
 
 
-async def test_a_schedule_without_its_task_is_reported_and_kept(db, caplog):
-    await start(db, cron="@daily")
-    await start(db)
-    assert "chronos schedule delete app.pay" in caplog.text
-    assert await db.schedules.get("app.pay")
-
-
 async def newer(cents: int = 1, tip: int = 10) -> int:
     return cents + tip
 

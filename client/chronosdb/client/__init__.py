@@ -17,6 +17,7 @@ from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.publishing.guard import Guard
 from chronosdb.client.publishing.hooks import Publication, add_publish_hook
 from chronosdb.client.publishing.new_event import prepare_event
+from chronosdb.client.releases import Releases
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail
@@ -127,6 +128,7 @@ __all__ = [
     "Publication",
     "PublishResult",
     "Reject",
+    "Releases",
     "Replay",
     "ReplayedEvent",
     "RestoreResult",

@@ -11,6 +11,7 @@ from chronosdb.tasks.calls import hook_handler, job_handler
 from chronosdb.tasks.declaring import declare
 from chronosdb.tasks.links import Links, connect_arguments
 from chronosdb.tasks.options import Declaration, TaskOptions, check_names
+from chronosdb.tasks.recurring import Recurrence
 from chronosdb.tasks.task import Task
 from chronosdb.wire.event import Duration
 from chronosdb.wire.letters import SUFFIX
@@ -142,8 +143,12 @@ class Tasks:
     @asynccontextmanager
     async def _attached(self, served: Collection[str], db: Client) -> AsyncIterator[None]:
         tasks = {one.topic: one.declaration for one in self._tasks.values()}
-        await declare(db, self.name, tasks, served)
-        async with self._links.attached(db):
+        topics = await declare(db, self.name, tasks, served)
+        own = {topic: task for topic, task in tasks.items() if topic in served}
+        async with (
+            Recurrence(db, self.name, own).running(topics) if own else nullcontext(),
+            self._links.attached(db),
+        ):
             yield
 
     @asynccontextmanager

@@ -1,7 +1,8 @@
 """Brings the nodes in line with an application's tasks.
 
 The code owns the retry settings of a task's topic, its group's `handler_rate` and its schedule. An
-operator's settings belong to the group, where they take precedence. Nothing is ever deleted.
+operator's settings belong to the group, where they take precedence. Only `recurring` deletes
+anything.
 """
 
 import shlex
@@ -51,8 +52,11 @@ async def create_topic(db: Client, task: Declaration) -> TopicInfo:
 
 async def declare(
     db: Client, app: str, tasks: Mapping[str, Declaration], served: Collection[str]
-) -> None:
-    """Create the missing topics, and apply the policies of the tasks whose topics are `served`."""
+) -> Collection[str]:
+    """Create the missing topics, and apply the policies of the tasks whose topics are `served`.
+
+    Return the names of the topics that existed before.
+    """
     topics = {one.name: one for one in await db.topics()}
 
     async def declare_task(task: Declaration) -> None:
@@ -64,8 +68,9 @@ async def declare(
             return  # A user may be meant to send only some of the tasks.
         if task.topic in served:
             await _apply_policy(db, task, topic)
-        if task.topic in served and (cron := task.options.get("cron")):
-            await _apply_schedule(db, task, cron)
+        if task.topic in served and task.options.get("cron"):
+            with _warning():
+                await apply_schedule(db, task)
         if (letters := task.topic + SUFFIX) in served and letters not in topics:
             kept: dict[str, int] = {
                 name: topic.settings[name] for name in _KEEPING if name in topic.settings
@@ -77,6 +82,7 @@ async def declare(
     timed = {topic for topic, task in tasks.items() if task.options.get("cron")}
     untimed = [name for name in topics if name.startswith(f"{app}.") and name not in timed]
     await each(partial(_warn_of_schedule, db, app), untimed if served else [])
+    return topics.keys()
 
 
 async def _schedule(db: Client, name: str) -> Schedule | None:
@@ -89,7 +95,7 @@ async def _warn_of_schedule(db: Client, app: str, name: str) -> None:
     stored = await _schedule(db, name)
     if stored is not None and stored.meta.get("task") == name.removeprefix(f"{app}."):
         log.warning(
-            "no task in this code has the schedule %s, which goes on sending jobs; if no other"
+            "no task in this code has the schedule %s; if it outlasts the deploy, and no other"
             " version needs it, run: chronos schedule delete %s",
             name,
             name,
@@ -114,8 +120,10 @@ async def _apply_policy(db: Client, task: Declaration, topic: TopicInfo) -> None
             await db.update_group(name, JOB_GROUP, reset=["handler_rate"])
 
 
-async def _apply_schedule(db: Client, task: Declaration, cron: str) -> None:
+async def apply_schedule(db: Client, task: Declaration) -> None:
+    """Store the schedule of a task with `cron`, unless the stored one has what the task names."""
     name = task.topic
+    cron = str(task.options["cron"])
     stored = await _schedule(db, name)
     zone = zone_name(task.options.get("tz", "UTC"))
     catch_up = task.options.get("catch_up", CATCH_UP)
@@ -130,7 +138,7 @@ async def _apply_schedule(db: Client, task: Declaration, cron: str) -> None:
     command = ["schedule", "put", name, name, "{}", "--cron", cron, "--tz", zone]
     command += ["--meta", f"task={task.meta['task']}"]
     command += ["--catch-up", policy if isinstance(policy, str) else f"{policy}ms"]
-    with _warning(), _needs_administer(f"read or change the schedule of {name}", command, {}):
+    with _needs_administer(f"read or change the schedule of {name}", command, {}):
         await db.schedules.put(
             name, name, json={}, cron=cron, tz=zone, catch_up=catch_up, meta=task.meta
         )
