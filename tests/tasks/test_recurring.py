@@ -117,3 +117,12 @@ async def test_a_worker_that_may_not_announce_runs_without_a_warning(clock, capl
         async with node.library(token=token) as db:
             await run_for_a_while(db, cron="@daily")
     assert [one for one in caplog.records if one.name == "chronosdb.worker"] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ran_s", [0, 3.5, 7, 30])
+async def test_a_tests_clock_does_not_stop_for_each_renewal(db, chronos_broker, ran_s):
+    async with worker(db, cron="@daily"):
+        await trio.sleep(ran_s)
+        await chronos_broker.advance(hours=1)
+    assert len([one async for one in db.replay("app.__releases__")]) < 50
