@@ -42,7 +42,7 @@ class Releases:
 
     Args:
         topic: Where the application's workers announce themselves. It is created if it is missing.
-        declared: This worker's schedules by name. Equal definitions must have equal `repr`s.
+        declared: This worker's schedules by name. Equal definitions must have the same `repr`.
         is_managed: Tells whether a stored schedule may be deleted once no worker declares it.
         only_announced: Delete only the schedules that a worker has announced since their last edit.
     """
