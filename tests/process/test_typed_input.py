@@ -19,12 +19,13 @@ pytestmark = pytest.mark.long
 YEAR_2100_MS = 4_102_444_800_000
 
 
-async def test_a_typed_program_runs_and_its_nack_reason_is_escaped(start_node: StartNode) -> None:
+async def test_a_typed_program_runs_and_its_nack_reason_is_not_logged(start_node: StartNode) -> None:
     node = await start_node()
     with trio.fail_after(60):
         await trio.run_process([sys.executable, "-P", typed_program.__file__, node.address])
     await node.stop()
-    assert r"a\nb\x1b[35m" in node.log.read_text()
+    assert "moved the event" in node.log.read_text()
+    assert "[35m" not in node.log.read_text()
 
 
 async def test_time_options(start_node: StartNode, capsys: pytest.CaptureFixture[str]) -> None:
