@@ -29,6 +29,8 @@ def act_for(customer):
     sentry_sdk.set_tag(customer, "yes")
 """
 _HANDLERS = """
+import chronosdb.client.worker.handler
+chronosdb.client.worker.handler.OVERDUE_S = 0  # Give the slow thread up soon.
 import anyio, asyncio, time
 from chronosdb.client import Reject, RetryLater, Worker
 
