@@ -19,7 +19,9 @@ pytestmark = pytest.mark.long
 YEAR_2100_MS = 4_102_444_800_000
 
 
-async def test_a_typed_program_runs_and_its_nack_reason_is_not_logged(start_node: StartNode) -> None:
+async def test_a_typed_program_runs_and_its_nack_reason_is_not_logged(
+    start_node: StartNode,
+) -> None:
     node = await start_node()
     with trio.fail_after(60):
         await trio.run_process([sys.executable, "-P", typed_program.__file__, node.address])
