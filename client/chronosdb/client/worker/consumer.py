@@ -56,7 +56,7 @@ class Consumer:
         self._on_start = on_start
         self._on_call = on_call
         self._now = loop_clock()
-        #: The deadline of each running call, earliest first.
+        #: The deadline of each running call.
         self._running: dict[Slot, float] = {}
         #: The threads that were given up after a timeout, and were still busy when last checked.
         self._lost: list[HandlerThread] = []
@@ -163,40 +163,33 @@ class Consumer:
         """
         while True:
             now_s = self._now()
-            next_s = now_s + self._handler.timeout_s
-            for slot, deadline_s in list(self._running.items()):
-                if deadline_s > now_s:
-                    next_s = deadline_s
-                    break
-                if slot.cause:
-                    continue
-                if self._may_go_on(slot, now_s):
-                    del self._running[slot]
-                    self._running[slot] = now_s + self._handler.timeout_s
-                else:
-                    slot.expire(now_s)
-            await anyio.sleep_until(next_s)
+            for slot, deadline_s in self._running.items():
+                if deadline_s <= now_s and not slot.cause:
+                    self._time_out(slot, now_s)
+            later = (deadline_s for deadline_s in self._running.values() if deadline_s > now_s)
+            await anyio.sleep_until(min([now_s + self._handler.timeout_s, *later]))
 
-    def _may_go_on(self, slot: Slot, now_s: float) -> bool:
-        """Tell whether a call that has passed its deadline is left running.
+    def _time_out(self, slot: Slot, now_s: float) -> None:
+        """Interrupt a call that has passed its deadline, or give it a later one.
 
         Failing a thread's call would let the node start its retry, or its key's next event, beside it.
         """
         assert slot.event is not None
+        thread = slot.thread
         if _is_committing(slot.event):  # It waits for the nodes, which is not its fault.
-            return True
-        if slot.thread is None or not slot.thread.busy or slot.thread.is_interruptible:
-            return False
-        if slot.given_until_s is None:
-            slot.given_until_s = now_s + self._handler.overdue_s
+            self._running[slot] = now_s + self._handler.timeout_s
+        elif thread is None or not thread.busy or thread.is_interruptible or slot.is_overdue:
+            slot.expire(now_s)
+        else:
+            slot.is_overdue = True
+            self._running[slot] = now_s + self._handler.overdue_s
             log.warning(
                 "%s: event %r has timed out; its thread cannot be interrupted, and gets %g s more",
                 self._handler.name,
                 slot.event.message_id,
                 self._handler.overdue_s,
-                exc_info=slot.error().with_traceback(slot.thread.traceback()),
+                exc_info=slot.error().with_traceback(thread.traceback()),
             )
-        return now_s < slot.given_until_s
 
     async def enforce_stops(self, events: Subscription) -> None:
         """Cancel the calls of an `async def` handler whose events are to stop. Runs until cancelled."""
@@ -226,7 +219,8 @@ class Consumer:
                 raise
         finally:
             del self._running[slot]
-            slot.event = slot.given_until_s = None
+            slot.event = None
+            slot.is_overdue = False
 
     def _report(self, event: Delivery, started_s: float, outcome: Outcome) -> None:
         """Pass a `CallReport` of a finished call to `on_call`."""

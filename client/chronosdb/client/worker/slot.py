@@ -71,8 +71,8 @@ class Slot:
         self.failure: BaseException | None = None
         #: The event of the running call.
         self.event: Delivery | None = None
-        #: When the running `def` call is given up, once it has exceeded its timeout.
-        self.given_until_s: float | None = None
+        #: Whether the running `def` call has exceeded its timeout, and been given more time.
+        self.is_overdue = False
         #: Whether the task that has made the latest call may make no other.
         self.ends_task = False
 

@@ -72,7 +72,7 @@ class Rerunner(NamedTuple):
         has_level = self.broker.feature_level >= ResolveJobs.level
         if has_level and await self._resolve(request, "repeated", job) != "unfit":
             return False
-        # With a letter, this waits until that is stored. Whoever handles it decides about the job.
+        # The dry run waits until the job's letter is stored. Whoever handles that letter decides.
         rerun = partial(self._resolve, request, "rerun", job)
         resolution = await rerun(dry_run=bool(letter_id)) if has_level else "unfit"
         if not letter_id:
