@@ -892,6 +892,13 @@ def test_the_check_warns_of_a_layout_for_an_unknown_queue(bare):
     assert "'male'" in warning.msg
 
 
+@pytest.mark.usefixtures("jobs")
+def test_a_removed_flag_is_explained():
+    command = import_module("chronosdb.contrib.django.management.commands.chronos_worker")
+    with pytest.raises(SystemExit, match="delete --async-cancel"):
+        command.Command().run_from_argv(["manage.py", "chronos_worker", "--async-cancel"])
+
+
 def test_a_star_stands_for_all_queues_even_if_the_setting_lists_none(jobs, site):
     command = import_module("chronosdb.contrib.django.management.commands.chronos_worker")
     assert command._queues(site.backend, ["*"]) == ["default", "mail: é"]

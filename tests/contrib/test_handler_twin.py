@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
-from chronosdb.client import Event, Worker, connect
+from chronosdb.client import Event, Reject, Worker, connect
 from tests.contrib import handler_bodies as bodies
 from tests.contrib.celery_brokers import redis_server
 
@@ -187,26 +187,32 @@ def test_a_handler_leaves_what_a_plain_task_leaves(server, request, body, loop):
 
 
 @pytest.mark.long
-def test_a_session_that_is_scoped_by_task_needs_no_removal(server, postgresql):
-    """A program of 0.7.0 could leave out `remove()`, and still needed only one connection."""
+def test_a_job_does_not_commit_the_scoped_session_of_a_failed_one(server, postgresql):
     url = postgresql.replace("postgresql:", "postgresql+asyncpg:")
-    engine = create_async_engine(url, pool_size=1, max_overflow=0, pool_timeout=1)
+    engine = create_async_engine(url)
     session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
     worker = Worker()
-    reports = []
+    sessions = []
 
     @worker.handler("scoped", group="g")
-    async def handle():
-        await session.execute(text("SELECT 1"))
-        if len(reports) == 2:
-            await session.close()
+    async def handle(customer: str):
+        sessions.append(session())
+        await session.execute(text("INSERT INTO scoped VALUES (:one)"), {"one": customer})
+        if customer == "declined":
+            raise Reject(customer)
+        await session.commit()
 
     async def main():
         async with connect(server, timeout=60) as db:
             await db.create_topic("scoped")
-            await db.publish_many("scoped", [Event(payload=b"")] * 3)
-            await worker.run(db, signals=False, max_events=3, on_call=reports.append)
+            async with engine.begin() as sql:
+                await sql.execute(text("CREATE TABLE scoped (customer text)"))
+            await db.publish_many("scoped", [Event(payload=b"declined"), Event(payload=b"ann")])
+            await worker.run(db, signals=False, max_events=2)
+        rows = list(await sessions[-1].scalars(text("SELECT customer FROM scoped")))
+        for one in sessions:
+            await one.close()
         await engine.dispose()
+        return rows
 
-    asyncio.run(main())
-    assert [report.outcome for report in reports] == ["ok"] * 3
+    assert asyncio.run(main()) == ["ann"]

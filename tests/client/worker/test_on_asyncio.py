@@ -4,12 +4,14 @@
 """
 
 import asyncio
+import gc
 import math
 import threading
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import wraps
 from itertools import count
+from weakref import WeakKeyDictionary
 
 import anyio
 import anyio.from_thread
@@ -44,10 +46,10 @@ class SkippingLoop(asyncio.SelectorEventLoop):
 class Scene:
     """A topic with a worker."""
 
-    def __init__(self, db, task_per_call):
+    def __init__(self, db):
         self.db = db
         self.topic = f"t{next(_numbers)}"
-        self.worker = Worker(grace=0, task_per_call=task_per_call)
+        self.worker = Worker(grace=0)
         self.reports = asyncio.Queue()
         #: A handler sets this once it is where the test wants to end it.
         self.ready = asyncio.Event()
@@ -96,14 +98,10 @@ def server(tmp_path_factory):
         yield node.address
 
 
-@pytest.fixture(params=["lasting task", pytest.param("task per call", marks=pytest.mark.long)])
-def scene(request, server):
-    """The node's address, and `task_per_call`. `on_asyncio` replaces them with a `Scene`."""
-    return server, request.param == "task per call"
-
-
-with_lasting_task = pytest.mark.parametrize("scene", ["lasting task"], indirect=True)
-with_task_per_call = pytest.mark.parametrize("scene", ["task per call"], indirect=True)
+@pytest.fixture
+def scene(server):
+    """The node's address, which `on_asyncio` replaces with a `Scene`."""
+    return server
 
 
 async def _read_the_clock():
@@ -116,11 +114,11 @@ def on_asyncio(test):
     async def main(scene, **arguments):
         async with (
             asyncio.timeout(60),
-            connect(scene[0], timeout=60) as db,
+            connect(scene, timeout=60) as db,
             background_tasks() as tasks,
         ):
             tasks.start_soon(_read_the_clock)
-            await test(Scene(db, scene[1]), **arguments)
+            await test(Scene(db), **arguments)
 
     def run(**arguments):
         with asyncio.Runner(loop_factory=SkippingLoop) as runner:
@@ -350,7 +348,6 @@ async def _fate_after(scene, how, body):
 @pytest.mark.parametrize("has_middleware", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("column", "how"), list(enumerate(["timeout", "stop", "grace"])))
 @pytest.mark.parametrize("ending", FATES)
-@with_lasting_task
 @on_asyncio
 async def test_cause_and_ending_decide_the_outcome(scene, ending, column, how, has_middleware):
     async def pass_through(_job, call_next):
@@ -362,7 +359,6 @@ async def test_cause_and_ending_decide_the_outcome(scene, ending, column, how, h
 
 
 @pytest.mark.parametrize("ending", ["catches", "waits", "raises", "is cancelled"])
-@with_lasting_task
 @on_asyncio
 async def test_without_a_cause_only_an_exception_fails_a_call(scene, ending):
     async def body():
@@ -516,7 +512,6 @@ async def test_cancelling_the_task_of_a_call_affects_no_other(scene, when):
         assert not scene.run.done()
 
 
-@with_task_per_call
 @on_asyncio
 async def test_cancelling_the_task_of_a_finished_call_does_nothing(scene):
     tasks = []
@@ -529,27 +524,6 @@ async def test_cancelling_the_task_of_a_finished_call_does_nothing(scene):
 
     async with scene.handling(handle, events=2):
         assert await scene.outcomes(2) == ["ok", "ok"]
-
-
-@pytest.mark.parametrize("which", range(3))
-@pytest.mark.parametrize("limit", [None, 3])
-@with_lasting_task
-@on_asyncio
-async def test_a_task_that_is_cancelled_between_calls_is_replaced(scene, limit, which):
-    scene.worker = Worker(grace=0, concurrency=limit)
-    all_run = asyncio.Barrier(3)
-    tasks = []
-
-    async def handle():
-        await all_run.wait()
-        tasks.append(asyncio.current_task())
-
-    async with scene.handling(handle, events=3, concurrency=3):
-        assert await scene.outcomes(3) == ["ok"] * 3
-        tasks[which].cancel()
-        await asyncio.wait([tasks[which]])
-        await scene.db.publish_many(scene.topic, [Event(payload=b"")] * 3)
-        assert await scene.outcomes(3) == ["ok"] * 3
 
 
 @on_asyncio
@@ -568,23 +542,49 @@ async def test_a_cancellation_that_a_call_leaves_pending_reaches_no_other(scene)
 
 
 @pytest.mark.parametrize("how", ["stop", "timeout"])
-@with_lasting_task
 @on_asyncio
-async def test_calls_share_their_task_as_in_earlier_releases(scene, how):
-    """State that is kept by the task, as in `async_scoped_session`, would otherwise pile up."""
-    tasks = []
+async def test_state_that_is_kept_by_the_task_goes_with_each_call(scene, how, caplog):
+    """As in `async_scoped_session`, which a failed call leaves with uncommitted rows."""
+    caplog.set_level("CRITICAL", "chronosdb.worker")  # A kept traceback would keep its task.
+    sessions = WeakKeyDictionary()
+    found = []
 
     async def handle():
-        tasks.append(asyncio.current_task())
-        if len(tasks) == 1:
+        found.append(sessions.get(asyncio.current_task()))
+        sessions[asyncio.current_task()] = "uncommitted"
+        if len(found) == 1:
             await scene.wait()
-        if len(tasks) == 2:
+        if len(found) == 2:
             raise ValueError
 
     async with scene.handling(handle, events=3):
         await scene.end(how)
         await scene.outcomes(4)
-    assert len(set(tasks)) == 1
+    assert set(found) == {None}
+    gc.collect()
+    assert not sessions
+
+
+@on_asyncio
+async def test_a_def_call_is_given_up_when_its_extra_time_ends(scene, monkeypatch, caplog):
+    """That time is no multiple of the timeout, and the lease ends soon after it."""
+    monkeypatch.setattr("chronosdb.client.worker.handler.OVERDUE_S", TIMEOUT_S + 1)
+    started, unblock = threading.Event(), threading.Event()
+
+    def handle():
+        started.set()
+        unblock.wait(60)
+
+    async with scene.handling(handle):
+        await asyncio.to_thread(started.wait)
+        scene.skip(TIMEOUT_S)
+        while "cannot be interrupted" not in caplog.text:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        scene.skip(TIMEOUT_S + 1)
+        report = await scene.reports.get()
+        unblock.set()
+    assert report.outcome == "timeout"
+    assert report.duration_s < 2.5 * TIMEOUT_S
 
 
 @on_asyncio
@@ -635,7 +635,6 @@ async def test_a_failed_task_group_does_not_leave_the_next_call_cancelling(scene
 
 
 @pytest.mark.parametrize("waits", [False, True])
-@with_task_per_call
 @on_asyncio
 async def test_nothing_that_a_call_leaves_on_its_task_reaches_the_next(scene, waits):
     tenant = ContextVar("tenant", default=None)
@@ -656,11 +655,10 @@ async def test_nothing_that_a_call_leaves_on_its_task_reaches_the_next(scene, wa
         assert len({await finished.get() for _ in range(3)}) == 3
 
 
-@with_task_per_call
 @on_asyncio
 async def test_a_new_task_keeps_the_priority_of_its_handler(scene, monkeypatch):
     monkeypatch.setattr(demand, "_TICK_S", 60)  # A slow host must not make this a long job.
-    scene.worker = Worker(concurrency=1, task_per_call=True)
+    scene.worker = Worker(concurrency=1)
     await scene.db.create_topic(other := f"{scene.topic}-other")
     starts = []
 
@@ -698,7 +696,7 @@ async def test_a_worker_whose_own_task_is_cancelled_does_not_return_as_if_stoppe
         await scene.ready.wait()
         [consumer] = scene.worker._supervisors[0]._consumers
         [slot] = consumer._running
-        slot._host.parent.cancel()
+        slot._parent.cancel()
         with pytest.raises(RuntimeError, match="other code cancelled one of its tasks"):
             await scene.run
 

@@ -251,6 +251,13 @@ async def test_a_coroutine_that_never_ran_is_not_acked(db) -> None:
     assert "declare it `async def`" in (await outcome(db))[1][0]
 
 
+def test_a_removed_option_is_an_error_that_says_what_to_do() -> None:
+    with pytest.raises(TypeError, match="delete task_per_call: this option is gone"):
+        Worker(task_per_call=True)
+    with pytest.raises(TypeError, match="delete strict_concurrency: this option is gone"):
+        Worker().handler("t", group="g", strict_concurrency=True)
+
+
 def test_unusable_handlers_are_rejected_on_registration() -> None:
     def opaque(_payload: list[Opaque]) -> None: ...
     def wrong_client(_db: Client) -> None: ...

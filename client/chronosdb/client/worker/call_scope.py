@@ -14,7 +14,7 @@ from chronosdb.client.worker.slot import UNWIND_S
 
 
 class CallScope:
-    """Cancels a call on asyncio. It can enclose one call after another, until it is cancelled.
+    """Cancels a call on asyncio.
 
     anyio's cancellation is raised at every `await`, so code that was written for asyncio cannot
     clean up. `Task.cancel` is raised once, but breaks through anyio's shields. So this class nests
@@ -25,12 +25,12 @@ class CallScope:
     2. The inner one then becomes a shield, which keeps the outer one's cancellation away.
     3. `UNWIND_S` later, the inner one is cancelled, and every `await` raises.
 
-    `task` must enter `outer`, then `inner`, and make its calls through `run`.
+    `task` must enter `outer`, then `inner`, and make the call through `run`.
     """
 
-    def __init__(self, task: asyncio.Task[Any]) -> None:
-        self.outer = anyio.CancelScope()
-        self.inner = anyio.CancelScope()
+    def __init__(self, anyio_scope: type[anyio.CancelScope], task: asyncio.Task[Any]) -> None:
+        self.outer = anyio_scope()
+        self.inner = anyio_scope()
         #: Whether `cancel` or `insist_at` was called.
         self.cancel_called = False
         self._task = task

@@ -77,8 +77,8 @@ class Consumer:
         self._lost = [thread for thread in self._lost if thread.busy]
         return len(self._lost)
 
-    async def serve(self, events: AsyncIterator[Delivery], new_slot: Callable[[], Slot]) -> bool:
-        """Handle one event at a time. Return False once the events end, or True if a slot `ends_task`.
+    async def serve(self, events: AsyncIterator[Delivery], new_slot: Callable[[], Slot]) -> None:
+        """Handle one event at a time, until the events end.
 
         A timeout ends the current slot, and a new one is made. A thread cannot be interrupted, so
         it gets more time, and is abandoned only after that.
@@ -98,12 +98,9 @@ class Consumer:
                             f" timed out, and max_lost_threads is {self._handler.max_lost_threads}:"
                             " restart the process, and give the handler's requests timeouts"
                         )
-                if slot.ends_task:
-                    return True
-        return False
 
     async def _serve_in_slot(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
-        """Handle events in one slot, until a call is stopped, times out or is its task's last.
+        """Handle events in one slot, until a call is stopped or times out.
 
         Raises StopAsyncIteration when the events end. If the task is cancelled, its unsettled event
         is released, which does not count as a failure.
@@ -119,15 +116,17 @@ class Consumer:
                     started_s = self._now()
                     if rest := slot.start(context, self._call(slot, event, started_s)):
                         await rest
-                    if slot.cause or slot.ends_task:
+                    if slot.cause or slot.cancellation:
                         break
                     if rest := self._settle(slot, event, context, started_s):
                         await rest
             # A shutdown during the cleanup after a timeout does not undo that failure.
-            is_leaving = anyio.current_effective_deadline() == -math.inf
+            is_leaving = bool(slot.cancellation) or anyio.current_effective_deadline() == -math.inf
             with anyio.move_on_after(_LAST_NACK_S if is_leaving else None, shield=is_leaving):
                 if rest := self._settle(slot, event, context, started_s):
                     await rest
+            if slot.cancellation:
+                raise slot.cancellation
             await checkpoint_if_cancelled()
         finally:
             if event is not None and not event.settled:

@@ -73,8 +73,8 @@ class Slot:
         self.event: Delivery | None = None
         #: Whether the running `def` call has exceeded its timeout, and been given more time.
         self.is_overdue = False
-        #: Whether the task that has made the latest call may make no other.
-        self.ends_task = False
+        #: The worker's own cancellation, if it must be raised once the latest call is settled.
+        self.cancellation: BaseException | None = None
 
     def calling(self) -> AbstractContextManager[object]:
         """Enclose the slot's calls. After a call with a `cause`, the block must end at once."""

@@ -20,7 +20,7 @@ from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
 from chronosdb.client.worker import internals
-from chronosdb.client.worker.asyncio_slot import AsyncioSlot, SlotTask
+from chronosdb.client.worker.asyncio_slot import AsyncioSlot
 from chronosdb.client.worker.call_scope import CallScope, PlainScope
 from chronosdb.client.worker.consumer import Consumer, WorkerStuck
 from chronosdb.client.worker.demand import Demand
@@ -102,11 +102,9 @@ class Supervisor:
         on_call: Callable[[CallReport], None] | None,
         *,
         concurrency: int | None,
-        task_per_call: bool,
         suspends: bool,
     ) -> None:
         self._suspends = suspends
-        self._task_per_call = task_per_call
         self._turns = None if concurrency is None else Turns(concurrency, db._seams.gather_s)  # noqa: SLF001
         self._events_left = max_events
         self._on_call = on_call
@@ -305,9 +303,7 @@ class Supervisor:
         try:
             with nullcontext(events) if lane is None else closing(Seat(lane, events)) as own:
                 if self._on_asyncio and (self._has_async_middleware or not handler.threaded):
-                    host = SlotTask(self._scope_type, is_per_call=self._task_per_call)
-                    new_slot = partial(AsyncioSlot, *arguments, host)
-                    await host.run(partial(consumer.serve, own, new_slot))
+                    await consumer.serve(own, partial(AsyncioSlot, *arguments, self._scope_type))
                 else:
                     await consumer.serve(own, partial(Slot, *arguments))
         except (ChronosError, WorkerStuck) as error:

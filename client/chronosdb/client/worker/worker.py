@@ -13,6 +13,7 @@ from chronosdb.client.client import Client
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.registry import Registry
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
+from chronosdb.client.worker.removed import refusing
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.client.worker.signature import bind, is_async
 from chronosdb.client.worker.supervisor import Supervisor, WorkerStatus
@@ -62,28 +63,26 @@ class Worker:
         lifespan: A function that takes the client and returns an async context manager. The worker
             enters it before joining any group, and exits it after draining.
         concurrency: The maximum number of simultaneous calls of all handlers together.
-        task_per_call: On asyncio, run each call of an `async def` handler in a new task, instead of
-            one task for many. Set this if other code may cancel a call's task after its end.
     """
 
+    @refusing("task_per_call", "each call has an asyncio task of its own")
     def __init__(
         self,
         *,
         grace: Duration = 25.0,
         lifespan: Callable[[Client], AbstractAsyncContextManager[object]] = nullcontext,
         concurrency: int | None = None,
-        task_per_call: bool = False,
     ) -> None:
         if concurrency is not None:
             check_count("concurrency", concurrency, 1, _MAX_CONCURRENCY)
         self._concurrency = concurrency
-        self._task_per_call = task_per_call
         self._grace_s = _seconds("grace", grace)
         self._lifespan = lifespan
         self._handlers: dict[tuple[str, str], Handler] = {}
         self._middleware: list[Middleware] = []
         self._supervisors: list[Supervisor] = []
 
+    @refusing("strict_concurrency", "a call that has timed out keeps its place until it returns")
     def handler[F: Callable[..., object]](
         self,
         topic: str,
@@ -304,7 +303,6 @@ class Worker:
             max_events,
             on_call,
             concurrency=self._concurrency,
-            task_per_call=self._task_per_call,
             suspends=suspends,
         )
         self._supervisors.append(supervisor)

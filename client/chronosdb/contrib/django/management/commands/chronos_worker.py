@@ -67,6 +67,10 @@ class Command(BaseCommand):
 
     @override
     def run_from_argv(self, argv: list[str]) -> None:
+        if "--async-cancel" in argv:
+            sys.exit(
+                "delete --async-cancel: this option is gone, because the worker always does so"
+            )
         super().run_from_argv(argv)
         if self._runner is not None and self._runner.busy:
             # Exit at once. Python would otherwise wait for the thread of an unfinished async task,
