@@ -129,6 +129,13 @@ groups:
           severity: warning
         annotations:
           summary: "The loss of one machine or rack would stop the metadata or a partition. Run `chronos cluster status` for details."
+      - alert: ChronosDBGroupUnserved
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="group_unserved"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Due events wait, and their group has no worker. Run `chronos cluster status` for details."
       - alert: ChronosDBLogPinned
         expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="log_pinned"}) > 0
         for: 15m
@@ -276,6 +283,13 @@ groups:
           severity: warning
         annotations:
           summary: "A schedule keeps skipping. `chronos cluster status` names the group that blocks it."
+      - alert: ChronosDBJobsRetrying
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_jobs_retrying) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Jobs keep failing, and will become dead letters. `chronos cluster status` names their group."
       - alert: ChronosDBNodeOverloaded
         expr: chronosdb_node_overloaded > 0
         for: 2m

@@ -43,6 +43,7 @@ class ProblemKind(Enum):
         "15m",
         "The loss of one machine or rack would stop the metadata or a partition.",
     )
+    GROUP_UNSERVED = "warning", "15m", "Due events wait, and their group has no worker."
     LOG_PINNED = "warning", "15m", "A consumer group keeps a log from shrinking to its retention."
     LOOK_AHEAD_FULL = "warning", "15m", "A keyed or fair group has too many waiting events."
     DISK_FILLING = "warning", "15m", "A disk is nearly full."

@@ -84,6 +84,7 @@ from chronosdb.node.health.pinned_logs import PinnedLogs
 from chronosdb.node.health.report import Check
 from chronosdb.node.health.silent_members import silent_member_notices
 from chronosdb.node.health.skipping import skipping_notices
+from chronosdb.node.health.stalled_groups import stalled_groups
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring import log_output
 from chronosdb.node.monitoring.history import Histories
@@ -423,6 +424,7 @@ class Node:
                 partial(certificate_problems, files, self._env.clock, identity.node_id)
             )
         overview.add_check(PinnedLogs(broker))
+        overview.add_check(partial(stalled_groups, self._env, broker, backend.metadata))
         overview.add_check(partial(silent_member_notices, backend.consumers))
         overview.add_check(partial(paused_restore_notices, backend.metadata))
         overview.add_check(partial(skipping_notices, backend.schedules.scheduler.overlaps))

@@ -123,6 +123,13 @@ _SYMPTOMS: Final = (
         "A schedule keeps skipping. `chronos cluster status` names the group that blocks it.",
     ),
     Alert(
+        "JobsRetrying",
+        f"max {_ACROSS_NODES} (chronosdb_jobs_retrying) > 0",
+        "warning",
+        "5m",
+        "Jobs keep failing, and will become dead letters. `chronos cluster status` names their group.",
+    ),
+    Alert(
         "NodeOverloaded",
         "chronosdb_node_overloaded > 0",
         "warning",

@@ -13,6 +13,7 @@ Check: TypeAlias = Callable[[], Awaitable[Iterable[Problem]]]
 #: The kinds of notices that have a metric of the same name, and an alert.
 TOKEN_EXPIRING: Final = "token_expiring"  # noqa: S105 - not a secret
 SCHEDULE_SKIPPING: Final = "schedule_skipping"
+JOBS_RETRYING: Final = "jobs_retrying"
 
 _WARNING_MS: Final = 30 * 86_400_000
 #: Short-lived credentials are renewed automatically, usually with a third of their life left.
@@ -82,6 +83,7 @@ def notice_metrics(findings: Iterable[Problem]) -> list[Metric]:
         ProblemKind.DISK_FILLING.code: "a disk is nearly full, whatever the retention",
         TOKEN_EXPIRING: "a user's token will soon expire",
         SCHEDULE_SKIPPING: "a schedule keeps skipping because its last run is unfinished",
+        JOBS_RETRYING: "a job has failed five times or more, and is still being retried",
     }
     return [
         single_metric(kind, f"1 while {condition}.", float(kind in present))

@@ -1,6 +1,6 @@
 """The lag of each consumer group, for Prometheus."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from heapq import nlargest
 from typing import Final, TypeAlias
@@ -71,20 +71,25 @@ async def group_metrics(
 
 async def _oldest_due_ms(partition: Partition, groups: Sequence[str]) -> dict[str, float]:
     """Return when each group's first unsettled event was due; infinity if it has none."""
-    found = dict.fromkeys(groups, float("inf"))
     lows = {
         group: progress.oldest
         for group in groups
         if (progress := partition.deliveries.progress(group)) and progress.lag
     }
+    finished = {group: float("inf") for group in groups if group not in lows}
+    return finished | await due_times(partition, lows)
+
+
+async def due_times(partition: Partition, positions: Mapping[str, int]) -> dict[str, float]:
+    """Return when the event at each group's position was due, unless it has been deleted."""
+    found: dict[str, float] = {}
     reader = partition.events.reader()
 
     def read() -> None:
-        for group, low in lows.items():
-            del found[group]
+        for group, position in positions.items():
             with suppress(WalError, OSError):  # The record or its topic was deleted meanwhile.
-                found[group] = int(reader.fired([(low, low + 1)]).due_ms[0])
+                found[group] = int(reader.fired([(position, position + 1)]).due_ms[0])
 
-    if lows:
+    if positions:
         await partition.events.in_thread(read)
     return found

@@ -434,6 +434,14 @@ class Dispatcher:
         group = self._groups.get(name)
         return group is not None and group.queue.leased + group.queue.retrying > 0
 
+    def unattended_ms(self, name: str) -> int:
+        """Return for how long a group has had no member on this leader, and no lease."""
+        group = self._groups.get(name)
+        if self._led_ms is None or (group is not None and (group.joined or group.queue.leased)):
+            return 0
+        since_ms = self._led_ms if group is None or group.left_ms is None else group.left_ms
+        return self._env.clock.monotonic_ms() - since_ms
+
     def exhausted_groups(self) -> list[str]:
         """Return the keyed and fair groups with members that cannot read any further keys."""
         end = self._committer.end_position

@@ -100,6 +100,8 @@ class Group:
     former: list[Member] = field(default_factory=list)
     #: Whether the group has any member on this node, for this partition or another.
     joined: bool = False
+    #: When its last member left this node, on the monotonic clock.
+    left_ms: int | None = None
     #: The latest SETTLE proposal per reason. More positions can be added while it is open.
     settling: dict[SettleReason, SettleProposal] = field(default_factory=dict)
     #: Below this position, the gaps that compaction has left are already settled.
@@ -298,6 +300,8 @@ class Group:
         self.owner = pool.sole if self.rules.is_ordered else None
         if self.owner is not None:  # If it falls silent, it holds up the partition without a lease.
             self.owner.begin_lease(self.queue.policy.ack_timeout_ms)
+        if self.joined and not joined:
+            self.left_ms = self.host.clock.monotonic_ms()
         self.joined = joined
         if self.buffers is not None:
             self.buffers.set_pool(pool)
