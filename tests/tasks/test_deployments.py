@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from chronosdb.client import AuthError, Conflict, InvalidArgument, NotFound
+from chronosdb.node.configuration.config import Config
 from chronosdb.tasks import JobFailed, Tasks
 from tests.support.in_process import broker
 from tests.support.secured import secured_broker, token_of
@@ -55,7 +56,7 @@ async def test_a_task_runs_on_nodes_whose_dedup_window_exceeds_a_week(clock):
 async def test_an_edited_policy_takes_effect(db):
     await start(db, max_attempts=2)
     assert await attempts_of_a_failure(db, max_attempts=3) == 3
-    assert await attempts_of_a_failure(db) == 5
+    assert await attempts_of_a_failure(db) == 20
 
 
 async def test_an_operators_setting_outlasts_a_restart(db):
@@ -256,3 +257,17 @@ async def test_a_sender_needs_only_its_own_tasks_grant(clock):
             await pay.send()
             with pytest.raises(AuthError, match=r"publish:app\.newer"):
                 await other.send()
+
+
+async def test_by_default_a_job_outlasts_an_outage_of_six_hours(db):
+    start_s = trio.current_time()
+    assert await attempts_of_a_failure(db) == 20
+    assert 6 < (trio.current_time() - start_s) / 3600 < 8.2
+
+
+async def test_a_task_and_a_plain_topic_have_the_same_default_retries(db):
+    await start(db)
+    node = Config()
+    settings = (await db.topic("app.pay")).settings
+    for name in ("max_attempts", "backoff_ms", "backoff_max_ms"):
+        assert settings[name] == getattr(node, name)

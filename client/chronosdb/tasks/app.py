@@ -5,10 +5,19 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from functools import partial
 from typing import Any, Final, Protocol, Unpack, overload
 
-from chronosdb.client import Client, InvalidArgument, Worker, connect, shared_threads, sync
+from chronosdb.client import (
+    Client,
+    InvalidArgument,
+    Worker,
+    WorkerStatus,
+    connect,
+    shared_threads,
+    sync,
+)
+from chronosdb.client.runtime.background import background_tasks
 from chronosdb.common.arguments import check_name
 from chronosdb.tasks.calls import hook_handler, job_handler
-from chronosdb.tasks.declaring import declare
+from chronosdb.tasks.declaring import declare, warn_of_strays
 from chronosdb.tasks.links import Links, connect_arguments
 from chronosdb.tasks.options import Declaration, TaskOptions, check_names
 from chronosdb.tasks.recurring import Recurrence
@@ -51,6 +60,10 @@ class Tasks:
         self._grace = grace
         self._lifespan = lifespan
         self._tasks: dict[str, Task[..., Any]] = {}
+        #: What each topic needs, and the task that runs its jobs. Former names have topics too.
+        self._topics: dict[str, tuple[Task[..., Any], Declaration]] = {}
+        #: The workers of the open `running` blocks, oldest first.
+        self._running: list[Worker] = []
         self._links = Links()
         self._workers = 0
 
@@ -75,17 +88,29 @@ class Tasks:
         if not callable(function):
             raise TypeError(f"options need their names, as in task(name={function!r})")
         name = options.get("name") or getattr(function, "__name__", "")
-        topic = check_name("topic", f"{self.name}.{name}")
-        if not name or name in self._tasks or topic.endswith(SUFFIX):
-            raise InvalidArgument(f"the name {name!r} is taken: give the task another with name=")
+        former = options.get("former_names", ())
+        former = [former] if isinstance(former, str) else list(dict.fromkeys(former))
+        topic = self._free_topic(name, "give the task another with name=")
+        if name in former:
+            raise InvalidArgument(f"{name} is the task's name: delete it from former_names")
+        former_topics = [self._free_topic(one, "delete it from former_names") for one in former]
         if self._workers:
             raise RuntimeError(f"{name} would not run: import all tasks before the worker starts")
         task: Task[..., Any] = Task(function, self._links, Declaration.of(topic, name, options))
         if options.get("cron") and task.signature.required:
             raise TypeError(f"a cron job has no arguments: give those of {name} defaults")
-        _add_handlers(Worker(concurrency=1), task)  # This checks the handler's options.
+        # This checks the handler's options.
+        _add_handlers(Worker(concurrency=1), task, task.declaration)
         self._tasks[name] = task
+        for one in (task.declaration, *map(task.declaration.as_former, former_topics, former)):
+            self._topics[one.topic] = task, one
         return task
+
+    def _free_topic(self, name: str, remedy: str) -> str:
+        topic = check_name("topic", f"{self.name}.{name}")
+        if not name or topic in self._topics or topic.endswith(SUFFIX):
+            raise InvalidArgument(f"the name {name!r} is taken: {remedy}")
+        return topic
 
     @property
     def db(self) -> Client:
@@ -119,8 +144,24 @@ class Tasks:
             if isinstance(address, Client)
             else connect(**connect_arguments(address, options))
         )
-        async with opened as db, self.worker().running(db) if worker else self._attached((), db):
+        async with opened as db, self._serving(db) if worker else self._attached((), db):
             yield
+
+    def status(self) -> WorkerStatus:
+        """Return the state of the worker that `running` has started, for a health probe.
+
+        Without one, it is neither `ready` nor `healthy`. Call this on the worker's event loop.
+        """
+        return self._running[0].status() if self._running else WorkerStatus()
+
+    @asynccontextmanager
+    async def _serving(self, db: Client) -> AsyncIterator[None]:
+        self._running.append(worker := self.worker())
+        try:
+            async with worker.running(db):
+                yield
+        finally:
+            self._running.remove(worker)
 
     def worker(self, only: Iterable[str] = (), *, concurrency: int | None = None) -> Worker:
         """Return a new worker for the tasks that `only` names, or for all of them."""
@@ -133,22 +174,34 @@ class Tasks:
         limit = concurrency or self._concurrency
         if limit is None and any(one.declaration.options.get("priority") for one in tasks):
             raise InvalidArgument("priority has no effect without Tasks(..., concurrency=...)")
-        topics = [one.topic for one in tasks] + [one.topic + SUFFIX for one in tasks if one.hook]
+        chosen = set(tasks)
+        served = [(task, one) for task, one in self._topics.values() if task in chosen]
+        topics = {one.topic for _, one in served}
+        topics |= {one.topic + SUFFIX for task, one in served if task.hook}
         lifespan = partial(self._working, topics)
         worker = Worker(grace=self._grace, lifespan=lifespan, concurrency=limit)
-        for task in tasks:
-            _add_handlers(worker, task)
+        for task, declaration in served:
+            _add_handlers(worker, task, declaration)
         return worker
 
     @asynccontextmanager
     async def _attached(self, served: Collection[str], db: Client) -> AsyncIterator[None]:
-        tasks = {one.topic: one.declaration for one in self._tasks.values()}
+        tasks = {
+            topic: one
+            for topic, (task, one) in self._topics.items()
+            if topic == task.topic or topic in served
+        }
         topics = await declare(db, self.name, tasks, served)
         own = {topic: task for topic, task in tasks.items() if topic in served}
         async with (
             Recurrence(db, self.name, own).running(topics) if own else nullcontext(),
             self._links.attached(db),
+            background_tasks() as background,
         ):
+            if served:
+                background.start_soon(
+                    warn_of_strays, db, self.name, set(topics) - set(self._topics)
+                )
             yield
 
     @asynccontextmanager
@@ -162,15 +215,15 @@ class Tasks:
             self._workers -= 1
 
 
-def _add_handlers(worker: Worker, task: Task[..., Any]) -> None:
-    options = task.declaration.options
+def _add_handlers(worker: Worker, task: Task[..., Any], declaration: Declaration) -> None:
+    options = declaration.options
     handle = partial(worker.handler, group=JOB_GROUP, timeout=options.get("timeout", 300.0))
     handle(
-        task.topic,
+        declaration.topic,
         concurrency=options.get("concurrency", _CONCURRENCY),
         group_rate=options.get("rate"),
         priority=options.get("priority", 0),
         mode=options.get("mode"),
     )(job_handler(task.function, task.signature))
     if task.hook is not None:
-        handle(task.topic + SUFFIX)(hook_handler(task.hook, task.signature))
+        handle(declaration.topic + SUFFIX)(hook_handler(task.hook, task.signature))

@@ -6,13 +6,14 @@ anything.
 """
 
 import shlex
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
 from chronosdb.client import (
     AuthError,
+    ChronosError,
     Client,
     Conflict,
     InvalidArgument,
@@ -83,6 +84,25 @@ async def declare(
     untimed = [name for name in topics if name.startswith(f"{app}.") and name not in timed]
     await each(partial(_warn_of_schedule, db, app), untimed if served else [])
     return topics.keys()
+
+
+async def warn_of_strays(db: Client, app: str, unknown: Iterable[str]) -> None:
+    """Name the application's topics that have jobs to run, although this code has no task for them."""
+
+    async def check(topic: str) -> None:
+        with suppress(ChronosError):  # The status reports them too, once they are due.
+            group = next((one for one in await db.groups(topic) if one.name == JOB_GROUP), None)
+            if group and (jobs := group.lag + await db.count_pending(topic)):
+                log.warning(
+                    "%s has %d unfinished jobs, but this code has no task of that name; unless"
+                    " another process runs them, give their task former_names=[%r]",
+                    topic,
+                    jobs,
+                    topic.removeprefix(f"{app}."),
+                )
+
+    own = [name for name in unknown if name.startswith(f"{app}.") and not name.endswith(SUFFIX)]
+    await each(check, sorted(own))
 
 
 async def _schedule(db: Client, name: str) -> Schedule | None:

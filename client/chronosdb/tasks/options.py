@@ -1,6 +1,7 @@
 """The options of a task and of a job, and the topic that a task's options describe."""
 
 import datetime as dt
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
@@ -20,12 +21,14 @@ class TaskOptions(TypedDict, total=False):
 
     #: The last part of the topic's name. The default is the function's name.
     name: str
-    #: The failures after which a job is a dead letter; 5 by default.
+    #: Names that the task had before. Its workers also run the jobs that were sent under these.
+    former_names: Sequence[str]
+    #: The failures after which a job is a dead letter; 20 by default.
     max_attempts: int
     #: The first delay before a retry (1 s), which then doubles up to `max_backoff` (1 h).
     backoff: Duration
     max_backoff: Duration
-    #: The time after which an attempt fails; 5 minutes by default.
+    #: The time after which an `async def` call is cancelled; 5 minutes by default.
     timeout: Duration
     #: The simultaneous jobs in each process; 8 by default.
     concurrency: int
@@ -82,7 +85,7 @@ class Declaration:
         first_ms = span_ms("backoff", options.get("backoff", 1), _MAX_BACKOFF_MS)
         longest = options.get("max_backoff", max(first_ms, _HOUR_MS) / 1000)
         policy = {
-            "max_attempts": check_count("max_attempts", options.get("max_attempts", 5), 1, 65_535),
+            "max_attempts": check_count("max_attempts", options.get("max_attempts", 20), 1, 65_535),
             "backoff_ms": first_ms,
             "backoff_max_ms": span_ms("max_backoff", longest, _MAX_BACKOFF_MS),
         }
@@ -96,3 +99,10 @@ class Declaration:
         elif "cron" not in options and (idle := sorted(options.keys() & {"tz", "catch_up"})):
             raise InvalidArgument(f"{idle[0]} of {name} has no effect without cron")
         return cls(topic, {"task": name}, policy, options)
+
+    def as_former(self, topic: str, name: str) -> Declaration:
+        """Return what a former name needs. Its group keeps its mode, and it has no schedule."""
+        options = self.options.copy()
+        options.pop("mode", None)
+        options.pop("cron", None)
+        return Declaration(topic, {"task": name}, self.policy, options)

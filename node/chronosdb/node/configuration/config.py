@@ -325,7 +325,7 @@ class Config:
         high="1h",
     )
     max_attempts: int = setting(
-        "5",
+        "20",
         INTEGER,
         "Number of failed deliveries after which an event moves to <topic>.dlq.",
         low="1",
@@ -335,7 +335,7 @@ class Config:
         "1s", DURATION, "Delay before the first redelivery; doubles with each attempt.", high="1d"
     )
     backoff_max_ms: int = setting(
-        "60s", DURATION, "Maximum delay between delivery attempts.", high="366d"
+        "1h", DURATION, "Maximum delay between delivery attempts.", high="366d"
     )
     max_waiting_deliveries: int = setting(
         "2000000",
