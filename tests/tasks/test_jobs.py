@@ -524,7 +524,7 @@ def _takes_one(value: int): ...
         (_takes_event, {}, "current_event"),
         (_takes_any, {}, "needs a name"),
         (_takes_one, {"cron": "@daily"}, "defaults"),
-        (_takes_one, {"retries": 3}, "no option 'retries'; it has name, max_attempts"),
+        (_takes_one, {"retries": 3}, "no option 'retries'; it has name, former_names"),
         (_takes_one, {"backoff": "1h", "max_backoff": "1m"}, "at least its backoff"),
         (_takes_one, {"tz": "UTC"}, "no effect without cron"),
         (_takes_one, {"concurrency": 0}, "concurrency"),

@@ -89,7 +89,7 @@ async def test_three_errors_name_their_remedies(db):
     with pytest.raises(InvalidArgument, match="its own topic"):
         worker_of(model_and_raw).handler("t", group="g")(model_and_default)
     with pytest.raises(InvalidArgument, match="raise backoff_max_ms"):
-        await db.create_topic("u", backoff_ms="5m")
+        await db.create_topic("u", backoff_ms="5h")
     with pytest.raises(Exception, match="exist_ok"):
         await db.create_topic("t", 2)
 

@@ -265,8 +265,8 @@ def test_a_bad_flag_is_refused_by_name(argv: list[str], says: str) -> None:
         ("[ack]\ntimeot = 3", 'unknown setting "ack.timeot"'),
         ("zzz = 3", "chronos-node --help lists every setting"),
         ("ack_timeout = 30", 'ack_timeout (from node.toml): must be written like "30s", not 30'),
-        ("max_attempts = true", "must be written like 5, not True"),
-        ("max_attempts = 5.5", "must be written like 5, not 5.5"),
+        ("max_attempts = true", "must be written like 20, not True"),
+        ("max_attempts = 5.5", "must be written like 20, not 5.5"),
         ("max_attempts = -1", '"-1" is not a whole number'),
         ("insecure_i_know = 1", "must be written like false, not 1"),
         ("listen = ['a', 'b']", 'must be written like "127.0.0.1:9000", not'),
@@ -353,7 +353,7 @@ def test_loopback_needs_no_insecure_flag(host: str) -> None:
     ("argv", "says"),
     [
         (["--http", "127.0.0.1:9000"], "listen and http are both 127.0.0.1:9000"),
-        (["--backoff", "2m"], "backoff (2m) is longer than backoff_max (1m)"),
+        (["--backoff", "2h"], "backoff (2h) is longer than backoff_max (1h)"),
         (["--idle-timeout", "2s"], "handshake_timeout (5s) is longer than idle_timeout (2s)"),
         (["--lease", "500ms", "--heartbeat-interval", "300ms"], "one lost heartbeat would end it"),
         (["--initial-cluster", "n1=a:1"], "a node with initial_cluster needs a name: set node_id"),
@@ -423,9 +423,9 @@ def test_the_command_prints_the_configuration_with_sources() -> None:
 
 def test_the_command_refuses_with_exit_code_2() -> None:
     started: list[Config] = []
-    result = CliRunner().invoke(node_command(started.append), ["--backoff", "2m"])
+    result = CliRunner().invoke(node_command(started.append), ["--backoff", "2h"])
     assert result.exit_code == 2
-    assert result.stderr.startswith("error: backoff (2m)")
+    assert result.stderr.startswith("error: backoff (2h)")
     assert not started
 
 

@@ -161,7 +161,7 @@ async def test_bad_controls_are_refused_and_change_nothing(clock):
         ({"max_attempts": 2**16}, "65,535"),
         ({"retention_ms": 5}, "not a group setting"),
         ({"rate": 1, "reset": ["rate"]}, "both set and reset"),
-        ({"backoff_ms": "2m"}, "more than backoff_max_ms"),
+        ({"backoff_ms": "2h"}, "more than backoff_max_ms"),
     ]
     async with topic_broker(clock) as (node, _), node.library() as db:
         await db.create_group("t", "g")

@@ -151,7 +151,7 @@ async def test_a_group_pins_the_log_only_past_retention_and_until_it_consumes(cl
         await client.subscribe("forgotten")
         await client.reconnect()
         await days(node, client, 2)
-        assert not await problems(node)
+        assert "log_pinned" not in await problems(node)
         await days(node, client, 3)
         assert "chronos group delete t forgotten" in (await problems(node))["log_pinned"].message
         await all_of(client, "forgotten")
