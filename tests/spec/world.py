@@ -26,7 +26,7 @@ TOPIC = "t"
 HOUR_MS = 3_600_000
 #: The default `lease_grace`.
 GRACE_S = 5
-#: The `reconnect_grace` of the nodes.
+#: The default `reconnect_grace`.
 RECONNECT_S = 10
 #: The default `disk_reserve`.
 RESERVE_BYTES = 32 << 20

@@ -68,7 +68,7 @@ OTHER = {
     "retention_bytes": "3GiB",
     "ack_timeout": "1.5s",
     "lease_grace": "2s",
-    "reconnect_grace": "10s",
+    "reconnect_grace": "20s",
     "max_attempts": "7",
     "backoff": "250ms",
     "backoff_max": "2h",

@@ -25,7 +25,7 @@ from tests.node.fired.support import (
     outcome,
     queue_up,
 )
-from tests.node.groups.running_jobs import Line, crash
+from tests.node.groups.running_jobs import RECONNECT_S, Line, crash
 from tests.node.partition.support import KB, NODE, SHORT, SMALL, days, fill_up, restart_and_wait
 from tests.support.http_api import Api
 from tests.support.in_process import topic_broker
@@ -242,7 +242,7 @@ async def test_a_lost_workers_attempt_has_the_reason_for_its_repeat(node, db):
         await anext(events)
         line.block()
         await line.reset()
-        await trio.sleep(2)
+        await trio.sleep(RECONNECT_S + 1)
     assert await drained(db) == "a"
     now = await outcome(db)
     assert endings(now) == [(1, "worker_lost"), (2, "succeeded")]

@@ -43,6 +43,13 @@ async def three(clock):
         yield nodes
 
 
+async def shorten_grace(nodes):
+    """Make `reconnect_grace` shorter than `lease_grace`, so that a test can tell which applies."""
+    async with nodes.library() as db:
+        await db.create_group("t", "g", mode="shared")
+        await db.update_group("t", "g", reconnect_grace_ms=500)
+
+
 @pytest.mark.parametrize("silent", [False, True])
 async def test_large_events_pass_both_ways(three, silent):
     payload = bytes(range(256)) * 2000
@@ -131,6 +138,7 @@ async def test_without_relaying_the_error_has_the_remedy(name):
 @pytest.mark.parametrize(("silent", "dial_s"), [(False, 0), (True, 0), (False, 1)])
 @pytest.mark.parametrize("end", ["kill", "stop"])
 async def test_running_jobs_outlive_each_entry_node(three, silent, dial_s, end):
+    await shorten_grace(three)
     starts = []
     release = trio.Event()
 
@@ -205,6 +213,7 @@ async def test_running_jobs_outlive_an_entry_node_that_falls_silent(three, entry
 
 
 async def test_a_killed_workers_jobs_move_as_soon_as_a_direct_ones(three):
+    await shorten_grace(three)
     starts = []
     lines = []
 

@@ -9,6 +9,8 @@ from chronosdb.testing.network import Pipe
 from tests.support.in_process import broker
 
 GRACE_S = 5
+#: The default `reconnect_grace`.
+RECONNECT_S = 10
 
 
 class Line:
@@ -26,10 +28,10 @@ class Line:
         return self._streams[-1]
 
     @asynccontextmanager
-    async def consume(self, mode="shared", topic="t"):
+    async def consume(self, mode="shared", topic="t", **options):
         async with (
             connect("127.0.0.1:9000", stream_factory=self._dial) as db,
-            db.consume(topic, group="g", mode=mode) as events,
+            db.consume(topic, group="g", mode=mode, **options) as events,
         ):
             yield events
 

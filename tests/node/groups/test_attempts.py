@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event
+from tests.node.groups.running_jobs import RECONNECT_S
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 
@@ -54,7 +55,7 @@ async def crashes(node, poison, *, concurrency=1, topics=("t",), addresses=("",)
             for topic in topics:
                 nursery.start_soon(subscribe, topic)
                 await trio.sleep(0.01)
-    await trio.sleep(0.6)  # The node waits half a second for a reconnect.
+    await trio.sleep(RECONNECT_S + 0.1)
     return life.cancel_called
 
 
@@ -383,7 +384,7 @@ async def test_an_event_that_was_only_reserved_is_never_blamed_for_a_crash(autoj
                 connection._outgoing.push = lambda _: None
                 connection._outgoing.take_nowait()
                 life.cancel()
-        await trio.sleep(0.6)
+        await trio.sleep(RECONNECT_S + 0.1)
 
     async with queue(autojump_clock, 5, max_attempts=1) as (node, db):
         for _ in range(5):

@@ -14,6 +14,7 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing.network import AnyioStream
 from tests.node.groups.running_jobs import (
     GRACE_S,
+    RECONNECT_S,
     Line,
     crash,
     join,
@@ -370,15 +371,6 @@ async def test_an_ack_that_is_given_up_during_an_outage_still_counts(clock, pati
         assert (await db.story("t", "a")).of("g").state == "acked"
 
 
-async def test_the_events_of_a_killed_worker_move_within_a_second(clock):
-    async with standalone(clock, "a") as (node, db), (line := Line(node)).consume() as killed:
-        await start(killed)
-        async with join(db) as events:
-            line.block()
-            await line.reset()
-            assert await received(events, 0.8) == ["a"]
-
-
 @pytest.mark.long
 async def test_a_worker_does_not_start_what_it_is_running(clock):
     async with standalone(clock, *"abc") as (node, _), (line := Line(node)).consume() as events:
@@ -386,7 +378,7 @@ async def test_a_worker_does_not_start_what_it_is_running(clock):
         job = await start(events)
         line.block()
         await line.reset()
-        await trio.sleep(2)
+        await trio.sleep(RECONNECT_S + 2)
         line.unblock()
         assert await received(events, 40) == ["a", "c"]
         await job.nack(3600)

@@ -11,7 +11,16 @@ from chronosdb.client import Worker, connect
 from chronosdb.node.monitoring import prometheus
 from chronosdb.node.monitoring.readings import read_topics
 from chronosdb.node.partition.delivering.repeat_log import LINES_MAX, PERIOD_S
-from tests.node.groups.running_jobs import GRACE_S, Line, crash, join, publish, standalone, start
+from tests.node.groups.running_jobs import (
+    GRACE_S,
+    RECONNECT_S,
+    Line,
+    crash,
+    join,
+    publish,
+    standalone,
+    start,
+)
 from tests.node.groups.support import freezable
 from tests.support.in_cluster import cluster
 
@@ -62,9 +71,15 @@ async def cut(line):
     await line.reset()
 
 
+async def lose(line):
+    """Cut a worker off until its leases have ended."""
+    await cut(line)
+    await trio.sleep(RECONNECT_S)
+
+
 async def test_a_lost_worker_is_named_with_its_running_jobs_and_not_its_buffer(clock, lines):
     async with standalone(clock, *"abcde") as (node, _), busy_worker(node, concurrency=2) as line:
-        await cut(line)
+        await lose(line)
         assert await counted(node) == {"worker_lost": 2}
     [text] = lines()
     about = r"reason=worker_lost topic=t group=g host='.+' pid=\d+ member='.+'"
@@ -78,6 +93,7 @@ async def test_a_job_is_named_if_a_write_fails_before_its_start_is_read(clock, l
         await trio.sleep(0.1)
         await cut(line)
         await publish(db, "b")  # This makes the node write to the worker.
+        await trio.sleep(RECONNECT_S)
         assert await counted(node) == {"worker_lost": 2}
     assert lines()[0].endswith("ids='a', 'b'")
 
@@ -89,7 +105,7 @@ async def test_a_retried_dead_letter_is_named_by_the_id_that_its_handler_sees(cl
         await trio.sleep(1)
         assert await db.dlq.retry("t") == 1
         async with busy_worker(node) as line:
-            await cut(line)
+            await lose(line)
             assert await counted(node) == {"worker_lost": 1}
     assert lines()[-1].endswith("ids='a'")
 
@@ -117,7 +133,7 @@ async def test_worker_and_node_name_an_interrupted_job(clock, lines):
 
 async def test_a_worker_that_returns_too_late_names_the_job_that_it_has_lost(clock, lines):
     async with standalone(clock, "a") as (node, db), busy_worker(node) as line, join(db) as other:
-        await cut(line)
+        await lose(line)
         await trio.sleep(1)
         await start(other)
         line.unblock()
@@ -202,7 +218,7 @@ async def test_many_jobs_share_a_line_that_has_ids_as_text_and_no_payload(clock,
             await db.publish("t", b"secret", message_id=f"%s\u202e', {number}")
             await start(events)
             await trio.sleep(0.002)
-        await cut(line)
+        await lose(line)
         assert await counted(node) == {"worker_lost": 200}
     [text] = lines()
     assert text.endswith(""""%s\\u202e', 99" and 100 more""")
@@ -215,6 +231,7 @@ async def test_the_log_says_what_it_left_out_and_nacks_hide_no_other_reason(cloc
             async with db.consume("t", group=f"g{number}") as events:
                 await (await start(events)).nack(60)
         async with busy_worker(node) as line:
+            await db.update_group("t", "g", reconnect_grace_ms=500)  # Within the log's period.
             await cut(line)
             await trio.sleep(PERIOD_S)
         assert await counted(node) == {"nacked": LINES_MAX + 5, "worker_lost": 1}

@@ -30,14 +30,12 @@ _LEAD_MS: Final = 4000
 class _Round:
     """One fault, with jobs that run through it, end in it, or come due in it."""
 
-    def __init__(self, site: Site, name: str, *, is_recommended: bool) -> None:
+    def __init__(self, site: Site, name: str) -> None:
         self.problems: list[str] = []
         self._site = site
         self._name = name
         self._fault: Fault = FAULTS[name]
-        self._repeats = self._fault.repeats | (
-            {} if is_recommended else self._fault.repeats_by_default
-        )
+        self._repeats = self._fault.repeats
         self._jobs: list[Job] = []
         self._lost_leases = site.lost_leases()
 
@@ -121,7 +119,7 @@ async def _play(folder: Path, settings: str, faults: Sequence[str]) -> bool:
         for name in faults:
             await site.db.cluster.rebalance()  # So that n1 leads again.
             began_s = trio.current_time()
-            one = _Round(site, name, is_recommended=is_recommended)
+            one = _Round(site, name)
             await one.play()
             notes = list(one.report())
             verdict = "FAILED" if one.problems else "passed"

@@ -26,8 +26,6 @@ class Fault(NamedTuple):
     served: tuple[str, ...]
     #: The permitted cause of a second start, by consumer.
     repeats: dict[str, str]
-    #: Further ones, unless the recommended settings are in use.
-    repeats_by_default: dict[str, str] = {}  # noqa: RUF012 - never changed
 
 
 def _cutting(*others: str) -> Callable[[Site], AbstractAsyncContextManager[None]]:
@@ -86,13 +84,7 @@ FAULTS: Final = {
     "broken-link": Fault(_cutting("n2"), 10, (*_WORKERS, "typescript", "kafka"), _KAFKA | _SENDER),
     "majority-down": Fault(_killing("n1", "n2"), 35, (), _KAFKA | _SENDER),
     "all-down": Fault(_killing(*FOUNDERS), 35, (), _KAFKA | _SENDER),
-    "proxy-restart": Fault(
-        _restart_proxies,
-        2,
-        (),
-        _KAFKA,
-        dict.fromkeys(_WORKERS, "the worker was out of reach for longer than reconnect_grace"),
-    ),
+    "proxy-restart": Fault(_restart_proxies, 2, (), _KAFKA),
     "pause": Fault(_pause_machine, 20, CONSUMERS, _KAFKA | _SENDER),
     "clock-step": Fault(_step_clock, 10, CONSUMERS, _KAFKA | _SENDER),
 }

@@ -18,8 +18,8 @@ from chronosdb.client.network.connection import Connection
 from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.wire import messages as m
 
-#: After a sign of life from the node, events may start for this long. By default, a node keeps the
-#: leases of a lost connection for the same time, and those of a silent connection for longer.
+#: After a sign of life from the node, events may start for this long. A node keeps the
+#: unstarted events of a lost connection for the same time, and those of a silent one for longer.
 FRESH_S: Final = 0.5
 #: One announcement covers the events that are likely to start within this time.
 _AHEAD_S: Final = 0.02

@@ -112,10 +112,10 @@ class BaseSession:
         owns = any(one.mode == "ordered" and one.partitions for one in members)
         return owns and not any(map(self._backend.consumers.count_leases, members))
 
-    def note_timeout(self) -> None:
+    def note_timeout(self, silent_s: float) -> None:
         """Record that the node closes the connection, because the client no longer answers."""
         for member in self._subscriptions.values():
-            member.has_timed_out = True
+            member.timed_out_after_ms = max(1, round(silent_s * 1000))
 
     def note_unread_input(self) -> None:
         """Record that a failed write ends the connection before the end of its input was read."""

@@ -318,10 +318,10 @@ class Config:
         high="1h",
     )
     reconnect_grace_ms: int = setting(
-        "500ms",
+        "10s",
         DURATION,
         "How long a worker keeps its running events after its connection breaks, as when a proxy "
-        "restarts. A killed worker's events wait as long. A group can override it.",
+        "restarts. A killed worker's running events wait as long. A group can override it.",
         high="1h",
     )
     max_attempts: int = setting(

@@ -88,6 +88,8 @@ class Endings:
             leases.release(member.id, now_ms)
             self._conclude(cause)
         else:
+            if member.lost_ms is not None:  # The wait for it is no part of its jobs' running time.
+                now_ms -= self._host.clock.monotonic_ms() - member.lost_ms
             self._conclude(cause, leases.crash(member.id, now_ms, self._host.unit()))
 
     def fail(self, cause: Cause, held: HeldLeases, outcome: Outcome = ignore) -> bool:

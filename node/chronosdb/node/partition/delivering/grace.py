@@ -11,7 +11,7 @@ members can reach the node. After a planned change of leader, a *handover* in th
 leased events exactly, so that no others are withheld.
 
 A member whose connection is lost is *absent*. It gets a short grace period of its own, in which it
-keeps its leases.
+keeps its leases. Those of events that it is known not to have started end sooner.
 
 If two members report one event, the first keeps it, unless the second is still awaited and has a
 later attempt.
@@ -26,10 +26,12 @@ from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from chronosdb.node.partition.delivering.borrowed import Borrowed
+from chronosdb.node.partition.delivering.failures import CRASH_TEXT, Cause
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import LeaseReport, Member
+from chronosdb.node.partition.delivering.modes import Rules
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.reasons import Reason
+from chronosdb.node.partition.delivering.reasons import HeldLeases, Reason
 from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
 from chronosdb.node.partition.stored.records import (
     LAST_START_BYTES,
@@ -42,10 +44,13 @@ from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.roster import PLAIN, PULLERS, Roster
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.sched import GroupQueue, Instant, KeyLimiter, Lease, RunSet, Stage
+from chronosdb.sched.lease import Piece
 from chronosdb.wire.limits import MAX_EXTEND_MS
 
 #: The default of `reconnect_grace`.
-RECONNECT_MS: Final = 500
+_RECONNECT_MS: Final = 10_000
+#: How long an absent member keeps the events that no handler is expected to finish.
+_BRIEF_MS: Final = 500
 #: A retry that is due within this time may have been due already on the former leader's clock.
 _SKEW_MS: Final = 1000
 #: Members that were lost at about the same time share a check of their deadlines.
@@ -61,13 +66,17 @@ class GraceRules:
     """The settings for grace periods, which all groups of a node share."""
 
     grace_ms: int = 0
-    #: How long a member keeps its leases without a connection. A killed worker's events wait as long.
-    reconnect_ms: int = RECONNECT_MS
+    #: How long a member keeps its leases without a connection. A killed worker's jobs wait as long.
+    reconnect_ms: int = _RECONNECT_MS
     #: Tells since when members can reach this node, in seconds on the monotonic clock. A time in the
     #: future may yet become earlier.
     reachable_s: Callable[[], float] = lambda: 0.0
     #: Tells whether a balancer may yet notice this node's start, which would make that time later.
     may_be_unnoticed: Callable[[], bool] = lambda: False
+
+
+class _Endings(Protocol):
+    def abort(self, cause: Cause, held: HeldLeases) -> None: ...
 
 
 class _Group(Protocol):
@@ -82,7 +91,10 @@ class _Group(Protocol):
     limiter: KeyLimiter | None
     borrowed: Borrowed | None
     pool: Pool
+    rules: Rules
 
+    @property
+    def endings(self) -> _Endings: ...
     @property
     def leases(self) -> GroupQueue | Borrowed: ...
     def ack(self, runs: Sequence[Run], outcome: Outcome, *, member: int) -> None: ...
@@ -95,6 +107,13 @@ class _Absence(NamedTuple):
 
     connections: list[Member]
     until_ms: int
+    #: When they lose their unstarted events. None if they have, or keep them to the end.
+    buffered_until_ms: int | None = None
+
+    @property
+    def next_ms(self) -> int:
+        """The earlier deadline."""
+        return min(self.until_ms, self.buffered_until_ms or self.until_ms)
 
 
 class Grace:
@@ -233,7 +252,7 @@ class Grace:
                 continue
             if (absence := self._absent.get(entry)) and member.id not in self._answered:
                 until_ms = self._host.clock.monotonic_ms() + self._rules.grace_ms
-                self._absent[entry] = absence._replace(until_ms=until_ms)
+                self._absent[entry] = _Absence(absence.connections, until_ms)
             self._track(member)
             self._ask(member)
 
@@ -311,8 +330,7 @@ class Grace:
     def leave(self, member: Member, *, orderly: bool) -> None:
         """End a departed member's leases, unless it may be about to reconnect.
 
-        A member that lost its connection, and is able to report leases, keeps them for
-        `_reconnect_ms`. If a node has failed on the way to it, it gets as long as after a failover.
+        A member that lost its connection, and is able to report leases, keeps them for a while.
         """
         self.admitted.discard(member.id)
         can_resume = self._answered.pop(member.id, None) is not None
@@ -320,23 +338,62 @@ class Grace:
         has_leases = absence is not None or self._queue.in_flight(member.id)
         if can_resume and has_leases and not orderly:
             earlier = absence.connections if absence else []
-            wait_ms = self._reconnect_ms()
-            if member.is_evicted:
-                wait_ms = min(wait_ms, RECONNECT_MS)
-            elif member.has_lost_relay:
-                wait_ms = max(wait_ms, self._rules.grace_ms)
-            until_ms = self._host.clock.monotonic_ms() + wait_ms
-            self._absent[member.entry] = _Absence([*earlier, member], until_ms)
-            self._host.agenda.after(wait_ms, self._check_deadlines)
+            member.lost_ms = now_ms = self._host.clock.monotonic_ms()
+            absence = _Absence([*earlier, member], now_ms + self._absence_ms(member))
+            if member.is_heard_out:
+                absence = absence._replace(buffered_until_ms=now_ms + _BRIEF_MS)
+            self._absent[member.entry] = absence
+            self._host.agenda.after(absence.next_ms - now_ms, self._check_deadlines)
         else:
             self._release(member, Reason.INTERRUPTED if orderly else member.loss)
 
-    def _reconnect_ms(self) -> int:
-        """Return how long a member's leases outlast its connection."""
+    def _absence_ms(self, member: Member) -> int:
+        """Return how long a member's leases outlast its connection.
+
+        If a node has failed on the way to it, it gets as long as after a failover.
+        """
         rules = self._rules
         reconnect_ms = self._group.settings.get("reconnect_grace_ms", rules.reconnect_ms)
-        # If `lease_grace` is set to zero or nearly, it limits this wait too.
-        return min(reconnect_ms, rules.grace_ms) if rules.grace_ms < RECONNECT_MS else reconnect_ms
+        if rules.grace_ms < _BRIEF_MS:  # A `lease_grace` of zero, or nearly, limits this wait too.
+            reconnect_ms = min(reconnect_ms, rules.grace_ms)
+        brief_ms = min(reconnect_ms, _BRIEF_MS)
+        if member.is_evicted:
+            return brief_ms
+        if member.has_lost_relay:
+            return max(reconnect_ms, rules.grace_ms)
+        return max(reconnect_ms - member.timed_out_after_ms, brief_ms)
+
+    def _end_buffers(self, entry: int) -> None:
+        """End an absent member's leases on the events that it has not announced to start.
+
+        They end as in a crash, because a proxy may have lost the last announcement.
+        """
+        absence = self._absent.pop(entry)
+        running = []
+        for member in absence.connections:
+            pieces = self._unstarted(member)
+            held = self._queue.in_flight(member.id)
+            if sum(stop - start for start, stop, _ in pieces) == held:
+                self._release(member, member.loss)
+                continue
+            running.append(member)
+            cause = Cause(member.loss, CRASH_TEXT, member=member)
+            # In an ordered group, they could only overtake the running event.
+            for start, stop, lease in () if self._group.rules.is_ordered else pieces:
+                self._group.endings.abort(cause, HeldLeases([(start, stop)], lease.attempt))
+        if running:
+            self._absent[entry] = _Absence(running, absence.until_ms)
+        self._host.wake()
+
+    def _unstarted(self, member: Member) -> list[Piece]:
+        """Return the leases of a lost connection whose events are known not to have started."""
+        runs = member.unannounced(self._host.partition) if member.is_heard_out else ()
+        return [
+            (start, stop, lease)
+            for run in runs
+            for start, stop, lease in self._group.leases.leases(*run)
+            if lease.member == member.id and lease.stage is Stage.BUFFERED
+        ]
 
     def resumable(self) -> RunSet | None:
         """Return the unfinished events that are leased, if the next leader can resume them all."""
@@ -507,9 +564,12 @@ class Grace:
         if self._is_closed:
             return
         now_ms = self._host.clock.monotonic_ms()
-        overdue = (entry for entry, absent in self._absent.items() if absent.until_ms <= now_ms)
+        overdue = (entry for entry, absent in self._absent.items() if absent.next_ms <= now_ms)
         entries = list(islice(overdue, _RELEASES_PER_CALL))
         for entry in entries:
+            if now_ms < self._absent[entry].until_ms:
+                self._end_buffers(entry)
+                continue
             for connection in self._absent.pop(entry).connections:
                 self._release(connection, connection.loss)
         if len(entries) == _RELEASES_PER_CALL:
@@ -520,7 +580,7 @@ class Grace:
                 self._end_grace_period()
             until_ms = now_ms + _STALL_CHECK_MS
         self.review()
-        deadlines_ms = [absence.until_ms for absence in self._absent.values()]
+        deadlines_ms = [absence.next_ms for absence in self._absent.values()]
         if self._awaited:
             deadlines_ms.append(until_ms)
         if deadlines_ms:

@@ -85,6 +85,8 @@ def begin(host: Host, queue: GroupQueue, member: Member, claimed: Run, attempt: 
 
 def _end(queue: GroupQueue, member: Member, position: int, attempt: int) -> None:
     """Let a member run other events beside an isolated one, if that is still running there."""
+    if member.lost_ms is not None:  # It may have crashed in time, which must count.
+        return
     if any(lease[:2] == (member.id, attempt) for *_, lease in queue.leases(position, position + 1)):
         queue.suspects.end_isolation(position)
         member.isolated = tuple(one for one in member.isolated if one != (queue, position))

@@ -76,8 +76,10 @@ class Member(Protocol):
     knows_history: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
-    #: Whether the node has closed its connection, because it no longer answered.
-    has_timed_out: bool = False
+    #: For how long it had not answered when the node closed its connection, or 0.
+    timed_out_after_ms: int = 0
+    #: The monotonic time at which it lost its connection, if it kept any leases then.
+    lost_ms: int | None = None
     #: Whether its connection has ended with the node that relayed it, so that it is probably alive.
     has_lost_relay: bool = False
     #: Whether a failed write has ended its connection, so that its last messages may be unread.
@@ -183,7 +185,12 @@ class Member(Protocol):
         """Why its leases end if it has not unsubscribed, and does not come back."""
         if self.is_evicted:
             return Reason.EVICTED
-        return Reason.SILENT if self.has_timed_out else Reason.WORKER_LOST
+        return Reason.SILENT if self.timed_out_after_ms else Reason.WORKER_LOST
+
+    @property
+    def is_heard_out(self) -> bool:
+        """Whether the node has read all that the client has sent, as far as it can tell."""
+        return not (self.timed_out_after_ms or self.has_lost_relay or self.has_unread_input)
 
     def has_started(self, sent: int) -> bool:  # noqa: ARG002
         """Tell whether the member is known to have started the first `sent` events that it got."""
