@@ -79,7 +79,7 @@ class ProcessWorld(World):
         options = (
             f"--http {HOST}:{self._http} --kafka-listen {HOST}:{self._kafka} --idle-timeout 1d"
             f" --webhook-allow http://{HOST}:{hook_port} --webhook-allow-net {HOST}/32"
-            " --erasure-delay 1s --clock-step-hold 1m"
+            " --erasure-delay 1s"
         )
         path = Path(__file__).with_name("suspended")
         wrapper = "env", f"PYTHONPATH={path}", f"CLOCK_OFFSETS={clock.path}"

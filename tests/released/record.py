@@ -104,6 +104,8 @@ import mmap, os, time
 hours = mmap.mmap(os.open({AHEAD!r}, os.O_RDONLY), 1, prot=mmap.PROT_READ)
 time.time_ns = lambda real=time.time_ns, hours=hours: real() + hours[0] * 3600 * 10**9
 """
+#: The logs must record the wrong time.
+NO_HOLD = "--clock-step-hold=0s"
 KINDS = """publish fire settle retry group epoch cancel move carry groups atomic relayed
     withdraw failure erase keep start producers hold seal roster clock hide stop loans attempts"""
 #: What the compaction keeps of the fired events.
@@ -149,7 +151,7 @@ def record_data(folder: Path, layout: str) -> None:
         tuning = site.folder / MODULES / "sitecustomize.py"
         tuning.write_text(for_nodes(SETTABLE_CLOCK + EARLY_SNAPSHOTS + LONG_TRANSACTIONS))
         hasty = "--segment-bytes=1MB --checkpoint-interval=1s --erasure-delay=0s"
-        with ExitStack() as beyond, running(site, *hasty.split(), clean_stop=True):
+        with ExitStack() as beyond, running(site, *hasty.split(), NO_HOLD, clean_stop=True):
             asyncio.run(live(site, "old", given))
             given["receipts"] |= job(site, "old")
             given["lent"] |= lent(site, "old")
@@ -159,7 +161,7 @@ def record_data(folder: Path, layout: str) -> None:
         tuning.write_text(for_nodes(SETTABLE_CLOCK + LONG_JOURNAL + LONG_TRANSACTIONS))
         (site.folder / WEBHOOK_KEY).write_text(f"only-for-recorded-data-{secrets.token_hex(16)}")
         beside = [site.folder / name for name in (WEBHOOK_KEY, OUTBOX)]
-        with running(site, "--checkpoint-interval=1d", "--lease-grace=1h"):
+        with running(site, "--checkpoint-interval=1d", "--lease-grace=1h", NO_HOLD):
             asyncio.run(live(site, "new", given))
             stored = asyncio.run(data.stored(site, given))
             given["receipts"] |= job(site, "new")

@@ -78,8 +78,6 @@ class World:
 
     def __init__(self, nursery, nodes, seed, small):
         settings = ALLOW | {"idle_timeout_ms": 1000 * HOUR_MS, "erasure_delay_ms": 1000}
-        settings["clock_step_hold_ms"] = 60_000
-        settings["reconnect_grace_ms"] = RECONNECT_S * 1000
         settings |= SMALL if small else {}
         self.cluster = Cluster(nursery, ("n1", "n2", "n3"), seed, settings) if nodes > 1 else None
         if self.cluster:

@@ -5,6 +5,7 @@ Task scheduling is seeded and time is virtual, so every run is reproducible.
 
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
 from typing import Any, final
 
 import trio
@@ -19,10 +20,12 @@ from tests.support.machines import connect_library
 from tests.support.raw_client import RawClient
 from tests.support.seeded_trio import schedule_by
 
-__all__ = ["DATA_DIR", "START_MS", "Broker", "broker", "topic_broker"]
+__all__ = ["DATA_DIR", "HOLD_MS", "START_MS", "Broker", "broker", "topic_broker"]
 
 #: The wall clock when trio's clock shows 0: a time in 2030.
 START_MS = 1_900_000_000_000
+#: The default `clock_step_hold`.
+HOLD_MS = 300_000
 
 
 @final
@@ -68,7 +71,9 @@ class Broker(Machine):
         self.node.mode.partition_manager._opener.loop.free_space()
 
     def step_clock(self, ms: int) -> None:
-        """Step the wall clock forward or back."""
+        """Step the wall clock forward or back, as if the step had already outlasted the hold."""
+        if self.node is not None and (keeper := self.node._env.clock.keeper) is not None:
+            keeper.options = replace(keeper.options, hold_ms=0)
         self.wall.offset_ms += ms
 
     async def advance(self, ms: float) -> None:

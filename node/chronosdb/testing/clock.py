@@ -7,7 +7,7 @@ from typing import final, override
 import trio
 
 from chronosdb.node.runtime.clocks.clock import Clock
-from chronosdb.node.runtime.clocks.timekeeper import SavedTime, TimeOptions
+from chronosdb.node.runtime.clocks.timekeeper import Offsets, SavedTime, TimeOptions
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.wire import epoch_ms
 from chronosdb.wire.event import Time
@@ -51,7 +51,9 @@ class LeapingClock(Clock):
         return super().monotonic_ms() + self.skipped_ms
 
     @override
-    def guard(self, options: TimeOptions, saved: SavedTime | None) -> None:
+    def guard(
+        self, options: TimeOptions, saved: SavedTime | None, earlier: Offsets | None = None
+    ) -> None:
         """Go on believing every reading: a test means the time that it sets."""
 
     @override

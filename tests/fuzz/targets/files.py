@@ -43,8 +43,9 @@ def _disk_with(path: str, data: bytes) -> MemoryDisk:
 
 def _clock(data: bytes) -> Feature:
     """Check that no content of `clock` stops a node, changes its time or outlasts the wait."""
+    env = SimpleNamespace(disk=_disk_with("/data/clock", data), clock=SimpleNamespace(boot="b"))
     with silence():
-        saved = ClockFile(SimpleNamespace(disk=_disk_with("/data/clock", data)), "/data").read()
+        saved, _ = ClockFile(env, "/data").read()
     keeper = Timekeeper(TimeOptions(1000, 0, _HOUR_MS, in_cluster=False), saved, 0, _NOW_MS)
     assert keeper.now_ms == _NOW_MS
     # These become record timestamps and bounds in arrays of i64.
@@ -62,7 +63,9 @@ def _clock_seeds() -> list[bytes]:
         SavedTime(_NOW_MS - 60_000, 5000, [Move(_NOW_MS - 90_000, 20_000, _HOUR_MS)]),
         SavedTime(_NOW_MS + 60_000, 5000, []),
     )
-    return [msgspec.json.encode({"format": 1, "time": time}) for time in times]
+    files = [{"format": 1, "time": time} for time in times]
+    files.append(files[0] | {"boot": "b", "offsets": [_NOW_MS, _NOW_MS, 0]})
+    return list(map(msgspec.json.encode, files))
 
 
 def _identity(data: bytes) -> Feature:

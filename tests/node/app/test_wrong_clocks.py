@@ -8,16 +8,19 @@ import trio
 
 from chronosdb.node.health.clock_steps import clock_metrics
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.testing.machine import DATA_DIR
 from tests.node.partition.support import DAY_MS, HOUR_MS
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
-from tests.support.in_process import START_MS, broker
+from tests.support.in_process import HOLD_MS, START_MS, broker
 from tests.support.kafka import RawKafka, kafka_cluster, record
 from tests.support.partition_log import open_log
 
 YEAR_MS = 365 * DAY_MS
 MODES = pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
+#: For the tests of what protects a node once a step has outlasted the hold.
+NO_HOLD = {"clock_step_hold_ms": 0}
 BRIEF = {"retention_ms": DAY_MS, "dedup_window_ms": DAY_MS}
 
 
@@ -63,7 +66,7 @@ async def publish(db, *names, **options):
 
 @pytest.mark.long
 async def test_a_leader_ignores_a_step_that_the_others_do_not_make(clock):
-    async with cluster(clock) as nodes, nodes.library() as db:
+    async with cluster(clock, **NO_HOLD) as nodes, nodes.library() as db:
         [leader] = (await nodes.topic("t", 1)).leaders
         await publish(db, "later", at=START_MS + HOUR_MS)
         async with wrong(DAY_MS, nodes[leader]):
@@ -78,7 +81,7 @@ async def test_a_leader_ignores_a_step_that_the_others_do_not_make(clock):
 @pytest.mark.long
 @pytest.mark.parametrize("voters_up", [2, 3])
 async def test_a_node_that_boots_with_a_wrong_clock_takes_the_voters_time(clock, voters_up):
-    async with cluster(clock) as nodes, nodes.library() as db:
+    async with cluster(clock, **NO_HOLD) as nodes, nodes.library() as db:
         [leader] = (await nodes.topic("t", 1, replication=1)).leaders
         await publish(db, "later", at=START_MS + HOUR_MS)
         await nodes[leader].kill()
@@ -91,17 +94,19 @@ async def test_a_node_that_boots_with_a_wrong_clock_takes_the_voters_time(clock,
 
 
 @pytest.mark.long
-async def test_a_step_of_all_clocks_is_followed(clock):
-    async with cluster(clock) as nodes, nodes.library() as db:
+async def test_a_step_of_all_clocks_is_followed_after_the_hold(clock):
+    async with cluster(clock, clock_step_hold_ms=3000) as nodes, nodes.library() as db:
         await nodes.topic("t", 1)
         await publish(db, "later", at=START_MS + HOUR_MS)
         async with wrong(DAY_MS, *nodes.running):
+            assert await db.count_pending("t") == 1
+            await trio.sleep(3)
             assert await db.count_pending("t") == 0
 
 
 @pytest.mark.long
 async def test_schedules_go_on_when_the_clock_of_their_node_is_wrong(clock):
-    async with cluster(clock) as nodes, nodes.library() as db:
+    async with cluster(clock, **NO_HOLD) as nodes, nodes.library() as db:
         await nodes.topic("t", 1)
         await db.schedules.put("s", "t", b"", every=1)
         async with wrong(DAY_MS, await nodes.raft_leader()):
@@ -120,6 +125,79 @@ async def test_a_hold_outlasts_a_brief_step_and_accepts_a_lasting_one(clock):
             assert await db.count_pending("t") == 1
             await trio.sleep(3)
             assert await db.count_pending("t") == 0
+
+
+async def test_by_default_a_brief_step_fires_nothing(clock):
+    async with alone(clock) as (node, db):
+        await publish(db, "later", after="1h")
+        async with wrong(7 * DAY_MS, node):
+            await trio.sleep(3)
+        assert await db.count_pending("t") == 1
+
+
+async def restart_in(node, boot):
+    """Restart a node, on a machine that now has the given boot id."""
+    node._make_clock = lambda wall: Clock(wall, boot=boot)
+    await node.restart()
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "pending"), [("first", "first", 1), ("first", "second", 0), ("", "", 0)]
+)
+async def test_only_a_reboot_ends_a_hold(clock, before, after, pending):
+    async with alone(clock) as (node, db):
+        await restart_in(node, before)
+        await publish(db, "later", after="1h")
+        async with wrong(DAY_MS, node):
+            await restart_in(node, after)
+        assert await db.count_pending("t") == pending
+
+
+async def test_a_step_while_the_node_is_stopped_is_held(clock):
+    async with alone(clock) as (node, db):
+        await restart_in(node, "first")
+        await publish(db, "later", after="1h")
+        await node.stop()
+        async with wrong(DAY_MS, node):
+            await node.start()
+        assert await db.count_pending("t") == 1
+
+
+async def test_a_restart_does_not_prolong_a_hold(clock):
+    async with alone(clock) as (node, db):
+        await restart_in(node, "first")
+        await publish(db, "later", after="1h")
+        async with wrong(DAY_MS, node):
+            await node.advance(HOLD_MS - 5000)
+            await node.restart()
+            await trio.sleep(6)
+            assert await db.count_pending("t") == 0
+
+
+async def test_downtime_without_a_reboot_is_not_held(clock):
+    async with alone(clock) as (node, db):
+        await restart_in(node, "first")
+        await publish(db, "later", after="1h")
+        await node.stop()
+        await node.advance(DAY_MS)
+        await node.start()
+        await trio.sleep(1)
+        assert await db.count_pending("t") == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("wrong_clocks", [2, 3])
+async def test_a_cluster_keeps_its_hold_through_a_rolling_restart(clock, wrong_clocks):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await nodes.topic("t", 1)
+        for node in nodes.running:
+            await restart_in(node, "first")
+        await publish(db, "later", after="1h")
+        async with wrong(DAY_MS, *nodes.running[:wrong_clocks]):
+            for node in nodes.running:
+                await node.restart()
+            await trio.sleep(5)
+        assert await db.count_pending("t") == 1
 
 
 async def test_a_hold_does_not_delay_the_correction_of_a_clock_that_was_behind(clock):
@@ -145,7 +223,10 @@ async def test_events_that_a_wrong_clock_expired_block_none_and_come_back(clock,
 
 @MODES
 async def test_a_retry_that_was_set_aside_keeps_its_attempts(clock, mode):
-    async with alone(clock) as (node, db), db.consume("t", group="g", mode=mode) as events:
+    async with (
+        alone(clock, **NO_HOLD) as (node, db),
+        db.consume("t", group="g", mode=mode) as events,
+    ):
         await publish(db, "a", key="k", expires_after="1h")
         await (await anext(events)).nack("1m")
         async with wrong(DAY_MS, node):
@@ -166,7 +247,7 @@ async def test_events_that_were_set_aside_are_settled_once_the_step_has_stood(cl
 @pytest.mark.parametrize("by_ms", [30 * DAY_MS, -30 * DAY_MS])
 @pytest.mark.parametrize("boots", [False, True])
 async def test_a_brief_error_deletes_no_event_and_no_id(clock, by_ms, boots):
-    async with alone(clock, BRIEF) as (node, db):
+    async with alone(clock, BRIEF, **NO_HOLD) as (node, db):
         await node.advance(2 * DAY_MS)
         await publish(db, *["before"] * (by_ms > 0))
         if boots:
@@ -214,7 +295,7 @@ async def test_a_suspend_is_no_step(clock):
 @pytest.mark.long
 @pytest.mark.parametrize("views", ["kept", "rebuilt after retention"])
 async def test_times_and_searches_are_right_after_a_correction(clock, views):
-    async with alone(clock, BRIEF) as (node, db):
+    async with alone(clock, BRIEF, **NO_HOLD) as (node, db):
         async with wrong(YEAR_MS, node):
             await publish(db, "meanwhile")
         if views != "kept":
@@ -245,7 +326,7 @@ async def test_times_and_searches_are_right_after_a_correction(clock, views):
 
 
 async def test_the_story_of_an_event_that_fired_early_is_found(clock):
-    async with alone(clock) as (node, db):
+    async with alone(clock, **NO_HOLD) as (node, db):
         await publish(db, "a", after="1h")
         async with wrong(DAY_MS, node):
             pass
@@ -253,7 +334,7 @@ async def test_the_story_of_an_event_that_fired_early_is_found(clock):
 
 
 async def test_a_correction_at_a_start_belongs_to_the_new_epoch(clock):
-    async with broker(clock) as node:
+    async with broker(clock, **NO_HOLD) as node:
         node.wall.offset_ms += DAY_MS
         async with node.library() as db:
             await db.create_topic("t")
@@ -269,7 +350,7 @@ async def test_a_correction_at_a_start_belongs_to_the_new_epoch(clock):
 
 @pytest.mark.parametrize("put", ["before", "meanwhile"])
 async def test_a_schedule_runs_again_after_a_correction(clock, put):
-    async with alone(clock) as (node, db):
+    async with alone(clock, **NO_HOLD) as (node, db):
         if put == "before":
             await db.schedules.put("s", "t", b"", every=10, catch_up="latest")
         async with wrong(YEAR_MS, node):
@@ -280,7 +361,7 @@ async def test_a_schedule_runs_again_after_a_correction(clock, put):
 
 
 async def test_a_clock_that_was_behind_repeats_no_occurrence(clock):
-    async with alone(clock) as (node, db):
+    async with alone(clock, **NO_HOLD) as (node, db):
         await db.schedules.put("s", "t", b"", every=10)
         async with wrong(-HOUR_MS, node):
             await trio.sleep(12)
@@ -288,7 +369,7 @@ async def test_a_clock_that_was_behind_repeats_no_occurrence(clock):
 
 
 async def test_a_step_is_reported_but_is_no_problem(clock, caplog):
-    async with alone(clock) as (node, _), wrong(DAY_MS, node):
+    async with alone(clock, **NO_HOLD) as (node, _), wrong(DAY_MS, node):
         await trio.sleep(1)
         status = await Api(node).get("/cluster")
         assert [notice["kind"] for notice in status["notices"]] == ["clock_stepped"]
@@ -323,9 +404,6 @@ async def test_a_node_outlives_a_lack_of_resources_for_its_clock_file(clock, cap
         assert node.serves
 
 
-HOLD = {"clock_step_hold_ms": 300_000}
-
-
 def pause(nodes, *paused, is_corrected=True):
     """Let 20 s pass, which the machines of some nodes miss. Their system clocks may be set right."""
     for node in nodes.running:
@@ -346,7 +424,7 @@ async def delay_at(node, other):
 @pytest.mark.long
 @pytest.mark.parametrize("is_corrected", [True, False])
 async def test_a_delay_is_the_same_from_a_node_that_was_paused(clock, is_corrected):
-    async with cluster(clock, **HOLD) as nodes:
+    async with cluster(clock) as nodes:
         [leader] = (await nodes.topic("t", 1)).leaders
         paused = next(node for node in nodes.running if node.name != leader)
         pause(nodes, paused, is_corrected=is_corrected)
@@ -357,7 +435,7 @@ async def test_a_delay_is_the_same_from_a_node_that_was_paused(clock, is_correct
 
 @pytest.mark.long
 async def test_a_kafka_delay_counts_from_the_majoritys_time(clock):
-    async with kafka_cluster(clock, **HOLD) as nodes:
+    async with kafka_cluster(clock) as nodes:
         leader = nodes[nodes.any.view.topics["t"].leaders[0]]
         kafka = await RawKafka.connect(leader)
         pause(nodes, leader)
@@ -371,7 +449,7 @@ async def test_a_kafka_delay_counts_from_the_majoritys_time(clock):
 
 @pytest.mark.long
 async def test_a_hold_ends_when_a_majority_has_the_new_time(clock):
-    async with cluster(clock, **HOLD) as nodes:
+    async with cluster(clock) as nodes:
         pause(nodes, nodes["n1"])
         await trio.sleep(2)
         assert nodes["n1"].mode._env.clock.now_ms() == nodes["n2"].mode._env.clock.now_ms()
@@ -379,7 +457,7 @@ async def test_a_hold_ends_when_a_majority_has_the_new_time(clock):
 
 @pytest.mark.long
 async def test_a_hold_outlasts_a_step_that_all_nodes_make(clock):
-    async with cluster(clock, **HOLD) as nodes, nodes.library() as db:
+    async with cluster(clock) as nodes, nodes.library() as db:
         await nodes.topic("t", 1)
         await publish(db, "later", at=START_MS + HOUR_MS)
         async with wrong(DAY_MS, *nodes.running):
@@ -389,7 +467,7 @@ async def test_a_hold_outlasts_a_step_that_all_nodes_make(clock):
 
 @pytest.mark.long
 async def test_a_node_whose_time_differs_from_the_majoritys_does_not_lead(clock):
-    async with cluster(clock, **HOLD) as nodes:
+    async with cluster(clock) as nodes:
         [leader] = (await nodes.topic("t", 1)).leaders
         pause(nodes, *(node for node in nodes.running if node.name != leader))
         await trio.sleep(10)

@@ -114,7 +114,7 @@ OTHER = {
     "auto_rebalance": "true",
     "require_redundancy": "true",
     "max_clock_skew": "250ms",
-    "clock_step_hold": "5m",
+    "clock_step_hold": "1m",
     "clock_trust_after": "2h",
     "finalize_upgrade_after": "0s",
 }

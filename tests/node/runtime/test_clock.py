@@ -1,15 +1,17 @@
 """Clock readings and wakeups under drift (I3, I17)."""
 
+import sys
+import time
 from itertools import count
 
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock, system_clock
 from chronosdb.node.runtime.clocks.timekeeper import SavedTime, TimeOptions
 from chronosdb.node.runtime.concurrency.signal import Signal
-from tests.support.in_process import START_MS, broker
+from tests.support.in_process import HOLD_MS, START_MS, broker
 from tests.support.partition_log import read_log
 from tests.support.raw_client import event
 
@@ -87,3 +89,21 @@ def test_a_pause_between_two_readings_is_no_step() -> None:
     clock.guard(TimeOptions(1000, 0, 60_000, in_cluster=False), None)
     assert clock.now_ms() == 9000
     assert clock.keeper.steps == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the clocks are those of Linux")
+@pytest.mark.parametrize(("is_suspend", "ahead_ms"), [(True, 3_600_000), (False, 0)])
+def test_a_suspend_is_not_held_like_a_step(monkeypatch, is_suspend: bool, ahead_ms: int) -> None:
+    clocks_ns = {time.CLOCK_REALTIME: 0, time.CLOCK_BOOTTIME: 0, time.CLOCK_MONOTONIC: 0}
+    monkeypatch.setattr(time, "clock_gettime_ns", clocks_ns.get)
+    monkeypatch.setattr(time, "time_ns", lambda: clocks_ns[time.CLOCK_REALTIME])
+    clock = system_clock()
+    clock.guard(TimeOptions(1000, HOLD_MS, 60_000, in_cluster=False), None)
+    clocks_ns[time.CLOCK_REALTIME] = 3600 * 10**9
+    clocks_ns[time.CLOCK_BOOTTIME] = 3600 * 10**9 if is_suspend else 0
+    assert clock.now_ms() == ahead_ms
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux names its boots")
+def test_a_real_clock_knows_its_boot() -> None:
+    assert system_clock().boot

@@ -26,7 +26,7 @@ _OWN_TOPICS: Final = ("python", "typescript", "webhook", "kafka")
 _HERE: Final = Path(__file__).parent
 #: What docs/production.md recommends, besides TLS, authentication and `bootstrap`, and the
 #: optional asynchronous fsync.
-_NODE_ADVICE: Final = ("--async-fsync", "--clock-step-hold", "5m", "--reconnect-grace", "10s")
+_NODE_ADVICE: Final = ("--async-fsync",)
 _TOPIC_ADVICE: Final = {
     "retention": "30d",
     "max_attempts": 20,

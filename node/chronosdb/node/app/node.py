@@ -276,7 +276,7 @@ class Node:
             trust_after_ms=self._config.clock_trust_after_ms,
             in_cluster=in_cluster,
         )
-        self._env.clock.guard(options, self._clock_file.read())
+        self._env.clock.guard(options, *self._clock_file.read())
 
     async def _track_clock(self, nursery: trio.Nursery) -> None:
         """Begin to save the time and to log its steps, now that it is known."""

@@ -631,7 +631,7 @@ class Config:
         high="1h",
     )
     clock_step_hold_ms: int = setting(
-        "0s",
+        "5m",
         DURATION,
         "How long to ignore a step forward of the system clock by more than max_clock_skew. If "
         "it is corrected by then, no event fires early; if it was right, events fire this late.",

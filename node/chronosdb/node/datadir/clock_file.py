@@ -9,7 +9,7 @@ import trio
 
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.datadir.json_file import read_json_file
-from chronosdb.node.runtime.clocks.timekeeper import SavedTime
+from chronosdb.node.runtime.clocks.timekeeper import Offsets, SavedTime
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DiskFull
@@ -25,6 +25,9 @@ _SAVE_EVERY_S: Final = 60.0
 class _File(msgspec.Struct, frozen=True):
     format: int
     time: SavedTime
+    #: The boot for which `offsets` are valid.
+    boot: str = ""
+    offsets: Offsets | None = None
 
 
 _DECODER: Final = msgspec.json.Decoder(_File)
@@ -38,14 +41,17 @@ class ClockFile:
         self._path = join(data_dir, "clock")
         self._writing = trio.Lock()
 
-    def read(self) -> SavedTime | None:
-        """Return what was last saved, or None if there is nothing to compare the clock with."""
+    def read(self) -> tuple[SavedTime | None, Offsets | None]:
+        """Return the time that was last saved, if any, and its offsets if they are of this boot."""
         try:
             file = read_json_file(self._env.disk, self._path, _DECODER, _FORMAT)
         except ConfigError as error:
             logger.warning("the clock is trusted as it is, and its file written anew: %s", error)
-            return None
-        return None if file is None else file.time
+            return None, None
+        if file is None:
+            return None, None
+        is_same_boot = file.boot and file.boot == self._env.clock.boot
+        return file.time, file.offsets if is_same_boot else None
 
     async def run(self) -> None:
         """Save the time regularly and after each jump, until cancelled."""
@@ -63,7 +69,9 @@ class ClockFile:
             return
         async with self._writing:
             env.clock.now_ms()  # Brings the keeper up to date.
-            content = msgspec.json.encode(_File(_FORMAT, keeper.saved()))
+            content = msgspec.json.encode(
+                _File(_FORMAT, keeper.saved(), env.clock.boot, keeper.offsets())
+            )
             try:
                 await env.threads.run(env.disk.write_file_atomic, self._path, content)
             except OSError as error:

@@ -13,12 +13,19 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from math import inf, isfinite
+from pathlib import Path
 from typing import Final
 
 import trio
 
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
-from chronosdb.node.runtime.clocks.timekeeper import SavedTime, Timekeeper, TimeOptions, Vote
+from chronosdb.node.runtime.clocks.timekeeper import (
+    Offsets,
+    SavedTime,
+    Timekeeper,
+    TimeOptions,
+    Vote,
+)
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.loop.driver import Turn, current_driver
 from chronosdb.sched import Instant
@@ -37,6 +44,7 @@ _UNCHECKED_MS: Final = 100
 _COMPARISON_NS: Final = 2_000_000
 _COMPARISONS_MAX: Final = 8
 _FOREVER_NS: Final = 2**96
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 def system_clock() -> Clock:
@@ -44,20 +52,32 @@ def system_clock() -> Clock:
     # Steady time must include suspends. Linux's monotonic clock does not, but CLOCK_BOOTTIME does,
     # and so does the monotonic clock of systems that lack it.
     steady_clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-    return Clock(time.time_ns, lambda: time.clock_gettime_ns(steady_clock))
+    return Clock(time.time_ns, lambda: time.clock_gettime_ns(steady_clock), _boot_id())
+
+
+def _boot_id() -> str:
+    try:
+        return _BOOT_ID.read_text("ascii").strip()
+    except OSError:  # Only Linux has the file.
+        return ""
 
 
 class Clock:
     """Tells the node's time, and waits for it. Any thread may read the time.
 
     `wall_ns` reads the system clock, in nanoseconds since the epoch; simulations pass trio's clock
-    plus drift and steps. `steady_ns` reads a clock that cannot be set, by default trio's. The
-    system clock is believed without any check until `guard` is called.
+    plus drift and steps. `steady_ns` reads a clock that cannot be set, by default trio's. `boot`
+    names the boot from which that counts, if it is known. The system clock is believed without any
+    check until `guard` is called.
     """
 
     def __init__(
-        self, wall_ns: Callable[[], int] = time.time_ns, steady_ns: Callable[[], int] | None = None
+        self,
+        wall_ns: Callable[[], int] = time.time_ns,
+        steady_ns: Callable[[], int] | None = None,
+        boot: str = "",
     ) -> None:
+        self.boot = boot
         self._wall_ns = wall_ns
         self._steady_ns = steady_ns
         #: Changed only under `_lock`.
@@ -78,14 +98,16 @@ class Clock:
         #: Whether `watch` is running.
         self._watched = False
 
-    def guard(self, options: TimeOptions, saved: SavedTime | None) -> None:
-        """Start checking the system clock for steps. `saved` is the state from the last run."""
+    def guard(
+        self, options: TimeOptions, saved: SavedTime | None, earlier: Offsets | None = None
+    ) -> None:
+        """Start checking the system clock for steps, given the state from the last run."""
         if self._steady_ns is None:
             trio_s = trio.lowlevel.current_clock().current_time
             self._steady_ns = lambda: round(trio_s() * 1e6) * 1000
         steady_ns, wall_ns = self._read_both()
         offset_ms = (wall_ns - steady_ns) // 1_000_000
-        self.keeper = Timekeeper(options, saved, steady_ns // 1_000_000, offset_ms)
+        self.keeper = Timekeeper(options, saved, steady_ns // 1_000_000, offset_ms, earlier)
         self._checked_ns()
 
     @property

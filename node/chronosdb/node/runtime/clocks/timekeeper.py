@@ -13,6 +13,9 @@ already uses the new time, as when only this machine was paused. A jump of the n
 *Trusted time* decides what is deleted. It is the node's time without the moves forward that have
 not yet lasted for `trust_after_ms` of uptime. Downtime counts as a move forward, because a clock
 that is wrong at boot looks the same.
+
+Steady time also counts while the node is stopped. So a node that restarts without a reboot knows its
+earlier offsets, and holds a step forward as if it had kept running.
 """
 
 from collections.abc import Collection
@@ -62,6 +65,15 @@ class SavedTime(NamedTuple):
     moves: Annotated[list[Move], Meta(max_length=_MOVES_MAX)]
 
 
+class Offsets(NamedTuple):
+    """The part of the timekeeper's state that is valid only until the machine reboots."""
+
+    offset_ms: _StoredMs
+    system_offset_ms: _StoredMs
+    #: The steady time of the last step.
+    stepped_ms: _StoredMs
+
+
 class Vote(NamedTuple):
     """Bounds on the offset of a voter's system clock or node time from our steady time."""
 
@@ -74,10 +86,17 @@ class Timekeeper:
     """Turns readings of the system clock, and of the voters' clocks, into the node's time."""
 
     def __init__(
-        self, options: TimeOptions, saved: SavedTime | None, steady_ms: int, offset_ms: int
+        self,
+        options: TimeOptions,
+        saved: SavedTime | None,
+        steady_ms: int,
+        offset_ms: int,
+        earlier: Offsets | None = None,
     ) -> None:
         self.options = options
         self._saved = saved
+        #: The offsets of the last run, if that was in the same boot.
+        self._earlier = earlier
         self._started_ms = self._steady_ms = steady_ms
         #: The offsets of the node's time and of the system clock.
         self.offset_ms = self.system_offset_ms = offset_ms
@@ -218,6 +237,12 @@ class Timekeeper:
         """Return the state to save for the node's next start."""
         return SavedTime(self.now_ms, self._uptime_ms, list(self._moves))
 
+    def offsets(self) -> Offsets | None:
+        """Return the offsets to save for a start in the same boot, unless they are in doubt."""
+        if not self._is_confirmed:
+            return None
+        return Offsets(self.offset_ms, self.system_offset_ms, self._stepped_ms)
+
     def _decide(self) -> None:
         """Decide the node's time while it does not follow the system clock.
 
@@ -225,6 +250,8 @@ class Timekeeper:
         keeps its offset. A starting node adopts the voters' time, once they agree or `_TIE_MS` has
         passed.
         """
+        if not self.is_known and self._earlier is not None:
+            self._hold_at_start(self._earlier)
         if self._may_follow():
             self._move_to(self.system_offset_ms)
             self.follows_system = self._is_confirmed = True
@@ -237,6 +264,23 @@ class Timekeeper:
             is_overdue = self._steady_ms - self._tied_ms >= _TIE_MS
             if self._is_confirmed or (is_overdue and not self.is_known):
                 self._move_to(reached_ms)
+
+    def _hold_at_start(self, earlier: Offsets) -> None:
+        """Continue from the last run's time, if the time that the start would take is ahead of it."""
+        skew_ms = self.options.max_skew_ms
+        is_alone = not self.options.in_cluster
+        offset_ms = self.system_offset_ms if is_alone else self._reached_ms(self._votes)
+        if offset_ms is None or offset_ms - earlier.offset_ms <= skew_ms:
+            return
+        if not self.options.hold_ms or self._is_agreed(offset_ms, self._time_votes):
+            return
+        self._move_to(earlier.offset_ms)
+        self._is_confirmed = True
+        if not self.steps and (ahead_ms := self.system_offset_ms - earlier.offset_ms) > skew_ms:
+            self.steps = 1
+            self.last_step_ms = ahead_ms
+            if abs(self.system_offset_ms - earlier.system_offset_ms) <= skew_ms:
+                self._stepped_ms = min(self._stepped_ms, earlier.stepped_ms)
 
     def _may_follow(self) -> bool:
         """Tell whether the node's time may follow the system clock again.
