@@ -14,6 +14,8 @@ x-node: &node
   ulimits:
     nofile: 65536
   environment:
+    # If the volume is missing, stop instead of creating an empty store. --init creates the first one.
+    CHRONOS_BOOTSTRAP: never
     # Not "auto", because the three containers share this host's CPUs.
     CHRONOS_WORKERS: "2"
     # The health check has its own port, so that it passes while clients overload the other.

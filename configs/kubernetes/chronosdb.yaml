@@ -88,6 +88,8 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # If the volume is new, stop instead of creating an empty store. --init creates the first.
+            - {name: CHRONOS_BOOTSTRAP, value: never}
             # One process for each requested CPU. "auto" would count all CPUs of the host.
             - name: CHRONOS_WORKERS
               valueFrom:

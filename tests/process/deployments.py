@@ -38,7 +38,8 @@ def systemd(secrets):
         unit["ExecStart"].removeprefix("/opt/chronosdb/bin/").split(),
         {"/etc/chronosdb": secrets},
         f"/var/lib/{unit['StateDirectory']}",
-        {"CHRONOS_TLS_CA": f"{secrets}/ca.pem", "CHRONOS_TOKEN_FILE": f"{secrets}/admin.token"},
+        dict([unit["Environment"].split("=")])
+        | {"CHRONOS_TLS_CA": f"{secrets}/ca.pem", "CHRONOS_TOKEN_FILE": f"{secrets}/admin.token"},
         [https_probe("/ready", 8080)],
     )
 
@@ -98,6 +99,16 @@ def initialize(section, directory):
     line = re.search(pattern, read("docs/deployment.md"))[1]
     subprocess.run(f"{BIN}/chronos {line}", shell=True, cwd=directory, check=True)
     return directory / "secrets"
+
+
+def create_stores(section, fleet):
+    """Run the `--init` command of a section of the guide in each container."""
+    pattern = rf"(?ims)^## {section}$.*?^[^\n]* (--config \S+ --init)"
+    line = re.search(pattern, read("docs/deployment.md"))[1]
+    for index, node in enumerate(fleet.nodes):
+        name = node.variables.get("POD_NAME", node.names)
+        words = re.sub(r"\$\w+", name, line).split()
+        subprocess.run(fleet.inside(index) + ENTRYPOINT + words, check=True)
 
 
 def wait_for_probes(inside, container):
@@ -166,14 +177,21 @@ class Fleet:
 
 
 @contextmanager
-def deployed(platform, folder):
-    """Run a platform's containers with the guide's secrets, and wait until they serve."""
+def installed(platform, folder):
+    """Yield a platform's containers with the guide's secrets, and with empty volumes."""
     if reason := containers.unsupported():
         pytest.skip(reason)
     nodes = list(platform(initialize(platform.__name__, folder)))
     with containers.network(len(nodes) + 1) as hosts, ExitStack() as stack:
-        fleet = Fleet(nodes, hosts, folder, stack)
-        for index in range(len(nodes)):
+        yield Fleet(nodes, hosts, folder, stack)
+
+
+@contextmanager
+def deployed(platform, folder):
+    """Create the stores of a platform's containers, start them, and wait until they serve."""
+    with installed(platform, folder) as fleet:
+        create_stores(platform.__name__, fleet)
+        for index in range(len(fleet.nodes)):
             fleet.start(index)
         fleet.wait()
         yield fleet

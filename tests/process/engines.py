@@ -145,7 +145,7 @@ class Kubectl(Engine):
 
     def _run(self, inside, command):
         # The containers' PATH has only ChronosDB and Python.
-        program = command[0] if command[0] == "chronos" else shutil.which(command[0])
+        program = command[0] if command[0].startswith("chronos") else shutil.which(command[0])
         subprocess.run([*inside, program, *command[1:]], check=True)
 
 

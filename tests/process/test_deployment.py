@@ -22,6 +22,7 @@ from tests.process.deployments import (
     compose,
     deployed,
     initialize,
+    installed,
     kubernetes,
     systemd,
     wait_for_probes,
@@ -54,6 +55,25 @@ def test_a_deployment_keeps_its_events_when_a_node_is_killed(platform, tmp_path)
         fleet.kill(0)
         fleet.start(0)
         fleet.wait(0)
+        assert pending(fleet) == 30
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("platform", [systemd, compose, kubernetes])
+def test_a_node_without_its_volume_stops(platform, tmp_path):
+    with installed(platform, tmp_path) as fleet:
+        words = fleet.inside(0) + fleet.nodes[0].command
+        ended = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
+    assert ended.returncode == 2
+    assert "check that its volume is mounted" in ended.stderr
+
+
+@pytest.mark.soak
+def test_the_steps_create_the_pods_stores(tmp_path):
+    with installed(kubernetes, tmp_path) as fleet:
+        Kubectl(fleet).follow("Create the stores")
+        fleet.wait()
+        fill(fleet)
         assert pending(fleet) == 30
 
 

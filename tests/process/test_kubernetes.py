@@ -89,6 +89,17 @@ def test_an_update_stops_no_second_pod(plane, update, down):
     assert plane.fewest_ready == 2
 
 
+def test_the_stores_are_created_in_idle_pods(plane):
+    original = template(plane)
+    claims = uids(plane, "pvc")
+    commands = follow(plane, steps("Create the stores"))
+    assert [pod for pod, _, _, command in commands if "--init" in command] == PODS
+    assert {program for _, program, _, _ in commands} == {"sh"}
+    wait_for_ready(plane, PODS)
+    assert renewed(plane, "pvc", claims) == []
+    assert template(plane) == original
+
+
 def test_a_volume_is_replaced_once_and_in_the_nodes_own_pod(plane):
     pods = uids(plane, "pods")
     claims = uids(plane, "pvc")

@@ -30,5 +30,5 @@ def problem(words: list[str]) -> str | None:
     if words[0] == "make":
         targets = re.findall(r"^([a-z-]+):", read("Makefile"), re.MULTILINE)
         return next((word for word in words[1:] if "=" not in word and word not in targets), None)
-    root = chronos if words[0] == "chronos" else node_command(print)
+    root = chronos if words[0] == "chronos" else node_command(print, print)
     return unknown_word(root, words[1:])

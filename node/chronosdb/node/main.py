@@ -23,6 +23,7 @@ from chronosdb.client.runtime.standard_streams import open_closed_streams
 from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, ConfigError, node_command
 from chronosdb.node.datadir.location import check_not_nested, check_writable
+from chronosdb.node.datadir.new_store import create_store
 from chronosdb.node.datadir.worker_identity import has_workers_identity
 from chronosdb.node.monitoring import log_output
 from chronosdb.node.partition.views.state import UnknownRecord
@@ -30,6 +31,7 @@ from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.processes.process import EXIT_REMOVED, WorkerFailed
 from chronosdb.node.processes.supervisor import Ready, Supervisor
 from chronosdb.node.runtime.disk.threads import shorten_switch_interval
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.loop import driver
 from chronosdb.node.runtime.resources import gc_tuning, open_files
 from chronosdb.node.runtime.resources.heap_watch import HeapWatch
@@ -57,7 +59,7 @@ _EXPECTED_ERRORS = (
 def main() -> None:
     """Run the `chronos-node` command."""
     open_closed_streams()
-    node_command(run)()
+    node_command(run, initialize)()
 
 
 def run(config: Config) -> None:
@@ -70,6 +72,23 @@ def run(config: Config) -> None:
         return Supervisor(config) if several else Node(config)
 
     run_service(config, service, _Announcement())
+
+
+def initialize(config: Config) -> None:
+    """Create an empty store. Exit the process on failure."""
+    try:
+        check_not_nested(OsDisk(), config.data_dir)
+        check_writable(config.data_dir)
+        trio.run(_create_store, config)
+    except _EXPECTED_ERRORS as error:
+        click.echo("\n".join(_last_words(error, "")), err=True)
+        sys.exit(_exit_code(error, ""))
+    click.echo(f"created an empty store in {config.data_dir}")
+
+
+async def _create_store(config: Config) -> None:
+    await trio.lowlevel.checkpoint()
+    create_store(Environment(), config)
 
 
 class Runnable(Protocol):

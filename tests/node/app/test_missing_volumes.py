@@ -5,12 +5,13 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from chronosdb.node.configuration.config import ConfigError
+from chronosdb.node.configuration.config import Config, ConfigError
+from chronosdb.node.datadir.new_store import create_store
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.memory_disk import MemoryDisk
 from tests.node.backup.support import Vault, source
-from tests.support.in_cluster import Cluster, cluster
+from tests.support.in_cluster import Cluster, cluster, unstarted_cluster
 from tests.support.in_process import broker
 
 
@@ -109,6 +110,34 @@ async def test_never_refuses_an_empty_directory_but_not_a_restored_one(clock):
                 await node.start()
         vault.restore(node)
         await node.start()
+
+
+def initialize(node):
+    create_store(node.environment(), Config(data_dir=DATA_DIR, **node.settings))
+
+
+async def test_never_accepts_a_store_that_was_created_for_it(clock):
+    async with broker(clock, start=False, bootstrap="never") as node:
+        initialize(node)
+        await node.start()
+        assert node.serves
+
+
+async def test_a_store_is_not_created_twice(clock):
+    async with broker(clock) as node:
+        await node.stop()
+        with pytest.raises(ConfigError, match="already has a store"):
+            initialize(node)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("clock")
+async def test_created_stores_found_a_cluster():
+    async with unstarted_cluster(bootstrap="never") as nodes:
+        for node in nodes.nodes.values():
+            initialize(node)
+        await nodes.start()
+        assert len(nodes.running) == 3
 
 
 async def test_a_lost_identity_file_is_recovered_from_the_metadata(clock, caplog):

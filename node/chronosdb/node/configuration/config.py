@@ -521,7 +521,7 @@ class Config:
         choice("majority", "all", "never"),
         "When an empty data directory founds a cluster. majority or all: once so many nodes of "
         "initial_cluster are connected. never: the node refuses to start, also if standalone, "
-        "unless it joins; set this after the first start, to notice a missing volume.",
+        "unless it joins, so that a missing volume is noticed; create its store with --init.",
     )
     join: Nodes = setting(
         "",
@@ -684,10 +684,15 @@ def load_config(argv: Sequence[str], environ: Mapping[str, str], read_file: Read
     return config
 
 
-def node_command(run: Callable[[Config], object]) -> click.Command:
-    """Build the `chronos-node` command, which calls `run` with the loaded configuration."""
+def node_command(
+    run: Callable[[Config], object], create_store: Callable[[Config], object] | None = None
+) -> click.Command:
+    """Build the `chronos-node` command, which calls `run` with the loaded configuration.
 
-    def start(*, print_config: bool, **params: Any) -> None:
+    If `create_store` is given, the flag `--init` calls that instead.
+    """
+
+    def start(*, print_config: bool, init: bool = False, **params: Any) -> None:
         try:
             config, sources = resolve_config(params, os.environ, read_settings_file)
         except ConfigError as error:
@@ -696,13 +701,19 @@ def node_command(run: Callable[[Config], object]) -> click.Command:
             sys.exit(2)
         if print_config:
             click.echo(render_config(config, sources), nl=False)
+        elif init and create_store is not None:
+            create_store(config)
         else:
             run(config)
 
     show = click.Option(
         ["--print-config"], is_flag=True, help="Print the effective configuration as TOML and exit."
     )
-    command = NodeCommand("chronos-node", callback=start, params=[*_options(), show], help=_HELP)
+    params = [*_options(), show]
+    if create_store is not None:
+        about = "Create an empty store in the data directory and exit; see --bootstrap."
+        params.append(click.Option(["--init"], is_flag=True, help=about))
+    command = NodeCommand("chronos-node", callback=start, params=params, help=_HELP)
     return click.version_option(package_name="chronosdb")(command)
 
 

@@ -62,11 +62,11 @@ def bootstrap(
 def check_may_found(config: Config) -> None:
     """Raise ConfigError if the settings forbid setting up a data directory that is empty."""
     if config.bootstrap == "never" and not config.join:
-        remedy = "To begin without data, start once with --bootstrap all"
+        remedy = "Only to begin without data, run chronos-node once with --init"
         if config.initial_cluster:
             remedy = (
                 "If its disk is lost and the cluster has other machines, run `chronos cluster"
-                " replace` here. Only to found a new cluster, start once with --bootstrap all"
+                " replace` here. Only to found a new cluster, run chronos-node once with --init"
             )
         problem = (
             f'{config.data_dir} is empty, and bootstrap is "never": check that its volume is mounted.'
