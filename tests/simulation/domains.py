@@ -12,8 +12,8 @@ from itertools import count
 import trio
 
 from chronosdb.client import ChronosError
-from chronosdb.node.broker.topic_rules import DEFAULT_REPLICATION
 from chronosdb.node.peers.peers import RemovedFromCluster
+from chronosdb.node.replication.quorum import DEFAULT_REPLICATION
 from chronosdb.wire import partition_for
 from tests.simulation.ledger import Ledger
 

@@ -28,6 +28,7 @@ from tests.node.backup.support import (
     recover_node,
     source,
 )
+from tests.support.growth import until_copied
 from tests.support.in_cluster import Node, cluster
 from tests.support.partition_log import empty_journal
 from tests.support.waiting import until
@@ -141,6 +142,20 @@ async def test_updated_topics_still_accept_their_original_settings(autojump_cloc
         async with nodes.library() as db:
             topic = await db.create_topic("t", replication=3, max_attempts=2)
             assert topic.settings == {"replication": 1, "max_attempts": 9}
+
+
+@pytest.mark.long
+async def test_a_topic_that_was_restored_to_fewer_machines_follows_them(autojump_clock):
+    vault = Vault()
+    async with cluster(autojump_clock) as nodes, nodes.library() as db:
+        await db.create_topic("t")
+        await vault.create(db)
+    async with new_cluster("a") as nodes:
+        vault.restore(nodes["a"])
+        await nodes.start()
+        async with nodes.library() as db:
+            await join(nodes, db, "b")
+            await until_copied(nodes, "t", 2)
 
 
 @pytest.mark.long

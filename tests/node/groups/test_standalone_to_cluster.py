@@ -3,44 +3,11 @@
 import pytest
 import trio
 
-from chronosdb.client import Client, Conflict
-from chronosdb.node.configuration.config import Address
-from tests.support.in_cluster import Cluster, unstarted_cluster
-from tests.support.waiting import until
+from chronosdb.client import Conflict
+from tests.support.growth import add_machines, restart_as_cluster, start_standalone, until_copied
+from tests.support.in_cluster import unstarted_cluster
 
 PARTITIONS = 4
-_FIRST = (("n1", Address("n1", 9001)),)
-
-
-async def start_standalone(nodes: Cluster) -> None:
-    for name in ("initial_cluster", "peer_listen", "cluster_secret_file"):
-        del nodes["n1"].settings[name]
-    await nodes["n1"].start()
-
-
-async def restart_as_cluster(nodes: Cluster) -> None:
-    """Restart n1 as the first node of a cluster, as docs/machines.md describes."""
-    n1 = nodes["n1"]
-    await n1.stop()
-    n1.settings |= {
-        "initial_cluster": _FIRST,
-        "peer_listen": Address("n1", 9001),
-        "cluster_secret_file": "/secret",
-    }
-    await n1.start()
-
-
-async def grow(nodes: Cluster, db: Client) -> None:
-    """Add n2 and n3, and wait until topic "t" has three in-sync replicas."""
-    n1 = nodes["n1"]
-    for name in ("n2", "n3"):
-        await db.cluster.add(name, f"{name}:9001")
-        node = nodes[name]
-        del node.settings["initial_cluster"]
-        node.settings |= {"join": _FIRST, "cluster_name": n1.mode.cluster_id}
-        await node.start()
-    await db.cluster.set_replication("t", 3)
-    await until(lambda: not any(len(isr) < 3 for isr in n1.view.topics["t"].isrs), 60)
 
 
 @pytest.mark.long
@@ -51,7 +18,8 @@ async def test_an_existing_consumer_becomes_one_member_on_all_nodes(clock):  # n
             await db.create_topic("t", partitions=PARTITIONS)
             async with db.consume("t", group="g") as events:
                 await restart_as_cluster(nodes)
-                await grow(nodes, db)
+                await add_machines(nodes, db, "n2", "n3")
+                await until_copied(nodes, "t", 3)
                 await db.cluster.transfer("n2", topic="t", partition=1)
                 while (await nodes.wait_for_leaders()).leaders[1] != "n2":  # noqa: ASYNC110 - no event to wait for
                     await trio.sleep(0.1)

@@ -62,6 +62,7 @@ from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.departure import DepartureCheck
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.options import ReplicationOptions
+from chronosdb.node.replication.quorum import DEFAULT_REPLICATION
 from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.replication.rollback import RollbackGuard
 from chronosdb.node.runtime.environment import Environment, address_in_errors, advertised_address
@@ -558,6 +559,7 @@ def _controller_options(config: Config, *, of_workers: bool) -> ControllerOption
         heartbeat_interval_ms=config.heartbeat_interval_ms,
         lease_ms=config.lease_ms,
         max_clock_skew_ms=config.max_clock_skew_ms,
+        replication=config.replication or DEFAULT_REPLICATION,
         voters=config.voters,
         auto_rebalance=config.auto_rebalance,
         can_fail_over=not of_workers,

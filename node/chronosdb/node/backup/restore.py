@@ -16,7 +16,6 @@ from chronosdb.node.backup.manifest import LogBackup, Manifest, encode_manifest,
 from chronosdb.node.backup.progress import Advance, Progress, no_progress
 from chronosdb.node.backup.reassign import reassign
 from chronosdb.node.backup.repository import Repository
-from chronosdb.node.broker.topic_rules import DEFAULT_REPLICATION
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import show_nodes
 from chronosdb.node.configuration.worker_addresses import FIRST_WORKER, worker_name
@@ -28,18 +27,21 @@ from chronosdb.node.datadir.worker_config import config_of
 from chronosdb.node.datadir.worker_directories import remove_entries
 from chronosdb.node.groups.priority_topics import is_exemption
 from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.replication.quorum import DEFAULT_REPLICATION
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import (
     OLDEST_LEVEL,
     RESTORE_PAUSED_SETTING,
     RESTORE_REASON,
     ClusterView,
+    FeatureLevel,
     NodeInfo,
     NodeState,
     SortedMap,
     TopicInfo,
 )
 from chronosdb.raft.machine.placement import place
+from chronosdb.raft.machine.settings import FOLLOWS_SETTING, follows_cluster, shown
 from chronosdb.raft.machine.sites import sites_of
 from chronosdb.raft.offline import install_view
 from chronosdb.wal import DataDir, Disk, DiskFull, Log, LogOptions
@@ -169,7 +171,9 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     sites = sites_of(nodes)
     topics = view.topics
     if config.in_cluster or view.voters:
-        topics = {name: _fitted(topic, config) for name, topic in topics.items()}
+        topics = {
+            name: _fitted(topic, config, view.feature_level) for name, topic in topics.items()
+        }
     return reassign(
         replace(view, topics=topics),
         nodes,
@@ -178,13 +182,18 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     )
 
 
-def _fitted(topic: TopicInfo, config: Config) -> TopicInfo:
+def _fitted(topic: TopicInfo, config: Config, level: int) -> TopicInfo:
     """Return the topic with its replication settings adapted to the restore's destination.
 
     In a cluster, these settings are capped at the number of nodes. On a standalone node, they are
     removed.
     """
-    settings = {"replication": config.replication or DEFAULT_REPLICATION, **topic.settings}
+    settings = shown(topic.settings)
+    if follows_cluster(topic.settings):
+        default = config.replication or DEFAULT_REPLICATION
+        settings["replication"] = max(default, _replication(topic))
+        if config.in_cluster and level >= FeatureLevel.V10:
+            settings[FOLLOWS_SETTING] = 1
     for key in settings.keys() & _REPLICA_SETTINGS:
         if config.in_cluster:
             settings[key] = min(settings[key], len(config.initial_cluster))

@@ -52,6 +52,7 @@ from chronosdb.raft import (
     TopicInfo,
     groups_of,
 )
+from chronosdb.raft.machine.settings import follows_cluster
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull, Log
 from chronosdb.wire import messages as m
@@ -393,7 +394,9 @@ class Broker:
             # Pass it as a default: an explicit setting would be rejected while a node is down.
             replicas = settings.pop("replication", 0)
             command = CreateTopic(name, 1, settings)
-            info, _ = await self.run_shielded(partial(self._create_topic, command, replicas))
+            follows = follows_cluster(inherited)
+            create = partial(self._create_topic, command, replicas, follows=follows)
+            info, _ = await self.run_shielded(create)
             if source is not None:  # It may have been updated meanwhile.
                 await self.run_shielded(partial(align_dead_letter_topic, self._metadata, source))
             return info
@@ -551,12 +554,12 @@ class Broker:
         return partition
 
     async def _create_topic(
-        self, command: CreateTopic, replicas: int = 0
+        self, command: CreateTopic, replicas: int = 0, *, follows: bool = True
     ) -> tuple[TopicInfo, bool]:
         """Create a topic; return its metadata and whether it is new.
 
         If the command sets no replication factor, `replicas` is used. If that is 0, the node's
-        default is used.
+        default is used. With `follows`, that number rises as the cluster grows.
         """
         check_topic(command, self._defaults)
         async with self._changing.exclusive(command.name):
@@ -566,7 +569,8 @@ class Broker:
                 view = await self._metadata.read()
                 if exists_as_requested(command, view):
                     return self.topic(command.name), False
-                command = with_replication(command, view, replicas or self._defaults.replication)
+                default = replicas or self._defaults.replication
+                command = with_replication(command, view, default, follows=follows)
             result = await self._metadata.change(command)
             info = self.topic(command.name)
             await self._partition_manager.created(info)

@@ -6,9 +6,14 @@ from typing import Final
 
 from chronosdb.node.broker.opener import PartitionDefaults
 from chronosdb.node.partition.partition import policy_for
-from chronosdb.node.replication.quorum import default_min_insync
-from chronosdb.raft import ClusterView, CreateTopic, GroupInfo, SortedMap, TopicInfo
-from chronosdb.raft.machine.settings import GROUP_SETTINGS, TOPIC_SETTINGS, settings_problem
+from chronosdb.node.replication.quorum import DEFAULT_REPLICATION, default_min_insync
+from chronosdb.raft import ClusterView, CreateTopic, FeatureLevel, GroupInfo, SortedMap, TopicInfo
+from chronosdb.raft.machine.settings import (
+    FOLLOWS_SETTING,
+    GROUP_SETTINGS,
+    TOPIC_SETTINGS,
+    settings_problem,
+)
 from chronosdb.raft.machine.sites import count_machines, describe_size, live_sites
 from chronosdb.wire import topic_settings
 from chronosdb.wire.errors import InvalidArgument
@@ -16,8 +21,6 @@ from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.limits import MAX_NAME_CHARS
 from chronosdb.wire.units import format_duration
 
-#: The default replication factor in a cluster with at least this many machines.
-DEFAULT_REPLICATION: Final = 3
 #: A group has a cursor in each partition of its topic. An idle one takes up to 8 KB on the leader,
 #: and 1 KB on a follower. Its first delivery adds 2 KB for the roster.
 _CURSOR_BYTES: Final = 8 * 1024
@@ -26,6 +29,8 @@ _CURSOR_BYTES: Final = 8 * 1024
 def check_topic(command: CreateTopic, defaults: PartitionDefaults) -> None:
     """Raise InvalidArgument for a bad topic name or setting, whether standalone or clustered."""
     _check_name(command.name)
+    if problem := settings_problem(command.settings, TOPIC_SETTINGS):
+        raise InvalidArgument(problem)
     check_settings(command.name, command.settings, defaults)
 
 
@@ -98,18 +103,24 @@ def check_standalone(settings: Mapping[str, int]) -> None:
             )
 
 
-def with_replication(command: CreateTopic, cluster: ClusterView, replication: int) -> CreateTopic:
+def with_replication(
+    command: CreateTopic, cluster: ClusterView, replication: int, *, follows: bool = True
+) -> CreateTopic:
     """Return the create-topic command with its replication factor filled in, as clusters require.
 
-    `replication` is the node's default; 0 means one replica per machine, up to 3.
+    `replication` is the node's default; 0 means one replica per machine, up to 3. With
+    `follows`, a topic that gets the default is marked, so that the controller raises it later.
 
     Raises:
         InvalidArgument: too few nodes are alive, or `min_insync` exceeds the replication factor.
     """
     known = cluster.topics.get(command.name)
     alive = live_sites(cluster.nodes)
-    wanted = command.settings.get("replication")
+    settings = dict(command.settings)
+    wanted = settings.get("replication")
     if wanted is None:
+        if follows and cluster.feature_level >= FeatureLevel.V10:
+            settings[FOLLOWS_SETTING] = 1
         # Keep an existing topic's factor, even if the cluster has grown since.
         current = None if known is None else known.settings.get("replication")
         wanted = current or replication or _default_replication(cluster)
@@ -121,7 +132,7 @@ def with_replication(command: CreateTopic, cluster: ClusterView, replication: in
         )
     fewest = command.settings.get("min_insync") or default_min_insync(wanted)
     check_min_insync(fewest, wanted)
-    return replace(command, settings={**command.settings, "replication": wanted}, fewest=fewest)
+    return replace(command, settings={**settings, "replication": wanted}, fewest=fewest)
 
 
 def check_min_insync(fewest: int, replicas: int) -> None:

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from chronosdb.node.replication.quorum import DEFAULT_REPLICATION
+
 
 @dataclass(frozen=True, slots=True)
 class ControllerOptions:
@@ -23,6 +25,8 @@ class ControllerOptions:
     #: How long a node must have been alive before leaderships go back to it.
     settled_ms: int = 5_000
 
+    #: The replicas of a topic that has no number of its own, if there are enough machines.
+    replication: int = DEFAULT_REPLICATION
     #: The maximum number of Raft voters; 0: chosen from the cluster size.
     voters: int = 0
 

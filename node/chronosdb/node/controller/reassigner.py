@@ -3,21 +3,24 @@
 import logging
 from collections.abc import Sequence
 from functools import partial
+from itertools import islice
 from typing import Final, Protocol
 
 import trio
 
 from chronosdb.node.controller import reassignment_plan
-from chronosdb.node.controller.changes import alter, plan
+from chronosdb.node.controller.changes import alter, plan, submit_all
 from chronosdb.node.controller.election_rules import Key, PartitionLeadership, must_step_down
 from chronosdb.node.controller.elections import Elections, LeadershipTransfers
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.options import ControllerOptions
+from chronosdb.node.controller.topic_updates import raised_replication
 from chronosdb.node.controller.voters import next_change
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.replication.quorum import meets_every_quorum
 from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.raft import ClusterView, Move, NodeState
+from chronosdb.raft.machine.sites import count_machines, live_sites
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
@@ -33,6 +36,8 @@ _SERVING_MIN: Final = 2
 #: or if a round has taken that long.
 _SLOW_STEP_S: Final = 0.01
 _SLOW_ROUND_S: Final = 0.25
+#: The topics whose replication one round raises.
+_RAISES_MAX: Final = 16
 #: Interval between attempts to change the voters or the Raft leader.
 _VOTES_S: Final = 2.0
 
@@ -122,9 +127,21 @@ class Reassigner:
             await self._controller.elections.elect(ready, eligibility)
             self._note_reelected(ready, eligibility)
         self._was_slow = bool(urgent) and trio.current_time() > began_s + _SLOW_ROUND_S
-        if not (moves or placements or steps.changes or leaderships):
+        has_raised = not urgent and await self._follow_growth(view, settled)
+        if not (moves or placements or steps.changes or leaderships or has_raised):
             self._seen = inputs
         return has_more and bool(ready) and self._metadata.view is not view
+
+    async def _follow_growth(self, view: ClusterView, settled: frozenset[str]) -> bool:
+        """Give some topics the replicas that new machines allow, and return whether any lacked them."""
+        sites = {node: site for node, site in live_sites(view.nodes).items() if node in settled}
+        replication = min(self._options.replication, count_machines(sites))
+        updates = list(islice(raised_replication(view, replication), _RAISES_MAX))
+        for update in updates:
+            wanted = update.settings["replication"]
+            logger.info("topic %s follows the cluster, and gets %d replicas", update.name, wanted)
+        await submit_all(self._metadata, updates)
+        return bool(updates)
 
     def _note_reelected(
         self, transfers: Sequence[PartitionLeadership], eligibility: LeaderEligibility

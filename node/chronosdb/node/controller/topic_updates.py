@@ -1,6 +1,9 @@
-"""Updates topic settings, and keeps each dead-letter topic as durable as its source topic."""
+"""Updates topic settings, for users and for a cluster that has grown.
 
-from collections.abc import Callable, Collection
+Each dead-letter topic is kept as durable as its source topic.
+"""
+
+from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
 from chronosdb.node.metadata.metadata import Metadata
@@ -9,11 +12,14 @@ from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.node.runtime.errors import no_topic
 from chronosdb.raft import (
     TOPIC_SETTINGS,
+    ClusterView,
+    FeatureLevel,
     Settings,
     TopicInfo,
     UpdateTopic,
     settings_problem,
 )
+from chronosdb.raft.machine.settings import FOLLOWS_SETTING, follows_cluster
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX
 
@@ -45,6 +51,8 @@ async def update_topic(
     if topic is None:
         raise no_topic(name)
     settings = {k: v for k, v in {**topic.settings, **changes}.items() if k not in reset}
+    if "replication" in changes:
+        settings.pop(FOLLOWS_SETTING, None)
     if validate is not None:
         validate(settings)
     await _replace_settings(metadata, topic, settings)
@@ -70,12 +78,35 @@ async def align_dead_letter_topic(metadata: Metadata, before: TopicInfo) -> None
             settings.pop(key, None)
             if key in source.settings:
                 settings[key] = source.settings[key]
+    if follows_cluster(before.settings) and not follows_cluster(source.settings):
+        # The controller raises the two in separate steps, so their numbers may have differed.
+        if follows_cluster(letters.settings):
+            settings["replication"] = source.settings["replication"]
+        settings.pop(FOLLOWS_SETTING, None)
     if all(settings.get(key) == before.settings.get(key) for key in RETENTION):
         settings = {key: value for key, value in settings.items() if key not in RETENTION}
         settings |= {key: source.settings[key] for key in RETENTION if key in source.settings}
     if settings.get("min_insync", 1) > settings.get("replication", 1):
         settings["replication"] = settings["min_insync"]
     await _replace_settings(metadata, letters, settings)
+
+
+def raised_replication(view: ClusterView, replication: int) -> Iterator[UpdateTopic]:
+    """Yield an update for each topic that follows the cluster and has fewer replicas than this.
+
+    The reassignments then copy its partitions. Nothing is ever lowered.
+    """
+    if view.feature_level < FeatureLevel.V10:
+        return
+    for topic in view.topics.values():
+        # A standalone node's dead-letter topic has no setting, even if its source has one.
+        source = view.topics.get(topic.name.removesuffix(SUFFIX), topic).settings
+        wanted = replication if follows_cluster(source) else min(replication, source["replication"])
+        is_short = topic.settings.get("replication", 1) < wanted
+        # A move would hold up a split, and with it the topic's deliveries.
+        if is_short and follows_cluster(topic.settings) and topic.running_split is None:
+            settings = {**topic.settings, "replication": wanted, FOLLOWS_SETTING: 1}
+            yield UpdateTopic(topic.name, topic.id, topic.settings, settings)
 
 
 def _effective(settings: Settings, key: str) -> int:

@@ -11,8 +11,12 @@ because that is the one which elections intersect, in every version.
 
 from collections.abc import Collection, Mapping, Sequence
 from itertools import repeat
+from typing import Final
 
 from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, by_machine, machine_count
+
+#: The default replication factor in a cluster with at least this many machines.
+DEFAULT_REPLICATION: Final = 3
 
 
 def quorum(size: int) -> int:

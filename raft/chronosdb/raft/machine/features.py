@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Final
 
 from chronosdb.raft.machine import commands
-from chronosdb.raft.machine.settings import LOGINS_SETTING
+from chronosdb.raft.machine.settings import FOLLOWS_SETTING, LOGINS_SETTING
 from chronosdb.wire import topic_settings
 
 
@@ -44,6 +44,8 @@ def required_level(command: commands.Command) -> int:
         levels += (
             one.level for name, one in topic_settings.ALL.items() if name in command.settings
         )
+        if FOLLOWS_SETTING in command.settings:
+            levels.append(FeatureLevel.V10)
     if isinstance(command, commands.PutClusterSettings) and LOGINS_SETTING in command.settings:
         levels.append(FeatureLevel.V10)
     return max(levels)

@@ -75,6 +75,12 @@ KAFKA_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
 TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     _bounds(topic_settings.ALL) | INERT_SETTINGS
 )
+#: Marks a topic whose `replication` is the nodes' default, and so rises as the cluster grows.
+#: Users neither see nor set it.
+FOLLOWS_SETTING = "follows_cluster"
+STORED_TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
+    {**TOPIC_SETTINGS, FOLLOWS_SETTING: Bounds(1, 1)}
+)
 
 #: The keys of `ClusterView.instance` and `ClusterView.is_forked`.
 INSTANCE_SETTING = "instance"
@@ -120,3 +126,13 @@ def settings_problem(settings: Settings, known: Mapping[str, Bounds]) -> str | N
 def frozen(settings: Settings) -> Settings:
     """Return a read-only copy in key order, so that equal settings encode identically."""
     return MappingProxyType(dict(sorted(settings.items())))
+
+
+def follows_cluster(settings: Settings) -> bool:
+    """Tell whether a topic has no `replication` of its own. A standalone node stores no default."""
+    return FOLLOWS_SETTING in settings or "replication" not in settings
+
+
+def shown(settings: Settings) -> dict[str, int]:
+    """Return the part of a topic's settings that users see."""
+    return {key: value for key, value in settings.items() if key != FOLLOWS_SETTING}

@@ -34,7 +34,13 @@ from chronosdb.raft.machine.partitions import (
 )
 from chronosdb.raft.machine.placement import evenly, place
 from chronosdb.raft.machine.result import Result, Status
-from chronosdb.raft.machine.settings import TOPIC_SETTINGS, Settings, frozen, settings_problem
+from chronosdb.raft.machine.settings import (
+    STORED_TOPIC_SETTINGS,
+    Settings,
+    frozen,
+    settings_problem,
+    shown,
+)
 from chronosdb.raft.machine.sites import Sites, count_machines, describe_size
 from chronosdb.raft.machine.view import (
     NO_LEADER,
@@ -82,7 +88,7 @@ class Topics:
         problem = (
             name_problem("topic", c.name)
             or _partitions_problem(c.partitions)
-            or settings_problem(c.settings, TOPIC_SETTINGS)
+            or settings_problem(c.settings, STORED_TOPIC_SETTINGS)
             or _insync_problem(c.settings, replication)
         )
         if problem:
@@ -177,7 +183,7 @@ class Topics:
         sites: Sites,
         nodes_needed: int,
     ) -> Result:
-        problem = settings_problem(settings, TOPIC_SETTINGS) or _insync_problem(
+        problem = settings_problem(settings, STORED_TOPIC_SETTINGS) or _insync_problem(
             settings, settings.get("replication", 1)
         )
         if problem:
@@ -354,8 +360,8 @@ def _existing(topic: TopicInfo, request: CreateTopic) -> Result:
         return Result(Status.OK, id=topic.id)
     detail = (
         f"topic {quoted(topic.name)} exists with partitions={topic.partitions}, "
-        f"settings={dict(topic.settings)}; asked for partitions={request.partitions}, "
-        f"settings={dict(sorted(request.settings.items()))}; pass exist_ok to use it as it is,"
+        f"settings={shown(topic.settings)}; asked for partitions={request.partitions}, "
+        f"settings={shown(frozen(request.settings))}; pass exist_ok to use it as it is,"
         " or change its settings with update_topic"
     )
     if request.partitions > topic.partitions:

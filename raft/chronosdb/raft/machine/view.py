@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, by_machine
 from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.settings import (
+    FOLLOWS_SETTING,
     FORKED_MS_SETTING,
     FORKED_SETTING,
     INSTANCE_SETTING,
@@ -148,6 +149,7 @@ class TopicInfo:
         return partitions in counts and all(
             any(settings.get(key) == known.get(key) for known in history)
             for key in {*settings, *(self.settings.keys() - KAFKA_SETTINGS.keys())}
+            - {FOLLOWS_SETTING}
         )
 
     def target(self, partition: int) -> tuple[str, ...]:

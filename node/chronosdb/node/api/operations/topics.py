@@ -15,6 +15,7 @@ from chronosdb.node.api.resources import (
 )
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.raft import TopicInfo
+from chronosdb.raft.machine.settings import shown
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX
 
@@ -130,7 +131,7 @@ class TopicOperations(BaseSession):
     def _topic_info(self, info: TopicInfo) -> m.TopicInfo:
         leaders = self._broker.leaders(info)
         return m.TopicInfo(
-            info.name, info.partitions, dict(info.settings), leaders, info.created_ms
+            info.name, info.partitions, shown(info.settings), leaders, info.created_ms
         )
 
     def _topic_reply(self, info: TopicInfo, *, created: bool = False) -> m.TopicReply:
