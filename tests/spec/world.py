@@ -152,7 +152,7 @@ class World:
             vault.restore(node)
         if not self.cluster:
             node.launch()
-            statuses.append((await Api(node, prefer="wait=30").send("GET", "/topics")).status_code)
+            statuses.append((await Api(node).send("GET", "/topics")).status_code)
             await node.settled()
         await self.steady()
         return statuses

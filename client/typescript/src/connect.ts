@@ -35,7 +35,8 @@ export async function connect(
   const token = checkToken(options.token);
   const addresses = [urls].flat().flatMap((some) => text("a node's URL", some).split(","));
   if (addresses.length === 0) throw invalid("give the URL of a node, such as http://n1:8080");
-  const links = addresses.map((address) => new Link(address.trim(), token, tls));
+  const hasOthers = addresses.length > 1;
+  const links = addresses.map((address) => new Link(address.trim(), token, tls, hasOthers));
   const api = new Api(links, timerMs("timeout", timeout));
   try {
     await logIn(api);

@@ -56,13 +56,20 @@ export class Link {
   /** On the wall clock, which also counts a suspend. */
   #usedAt = Date.now();
 
-  constructor(address: string, token: string | undefined, given?: TlsOptions | "external") {
+  /** With `hasOthers`, a starting node refuses a request at once, so that another can serve it. */
+  constructor(
+    address: string,
+    token: string | undefined,
+    given?: TlsOptions | "external",
+    hasOthers = false,
+  ) {
     const tls = given === "external" ? undefined : given;
     this.#url = parseUrl(address);
     const { hostname, port } = urlToHttpOptions(this.#url);
     this.#address = { hostname, port, lookup: patientLookup(this.#url.protocol === "https:") };
     this.#prefix = this.#url.pathname.replace(/(\/api\/v1)?\/?$/, "/api/v1");
     this.#headers = { "content-type": "application/json" };
+    if (hasOthers) this.#headers.prefer = "wait=0";
     if (token !== undefined) this.#headers.authorization = `Bearer ${token}`;
     this.#protocol = this.#url.protocol === "https:" ? https : http;
     if (tls && this.#protocol === http) {

@@ -1,5 +1,8 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
 import { describe, it } from "node:test";
 import { connect } from "../src/index.js";
 import { Link } from "../src/link.js";
@@ -68,6 +71,24 @@ describe("connect", { concurrency: true }, () => {
     await fails(connect(given("URL"), { tls }), "invalid_argument", /https/);
     await fails(connect(secure, { tls, token: "" }), "invalid_argument", /token/);
   });
+
+  for (const [urls, prefer, does] of [
+    [1, undefined, "waits for the start of its only node"],
+    [2, "wait=0", "declines to wait for a start if it has another node"],
+  ] as const) {
+    it(does, async (t) => {
+      const sent = new Set<unknown>();
+      const server = http.createServer((request, response) => {
+        sent.add(request.headers.prefer);
+        response.writeHead(401, { connection: "close" }).end();
+      });
+      t.after(() => server.close());
+      await once(server.listen(0, "127.0.0.1"), "listening");
+      const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+      await assert.rejects(connect(Array<string>(urls).fill(url), { timeout: "2s" }));
+      assert.deepEqual([...sent], [prefer]);
+    });
+  }
 
   it("skips a node that is down", async (t) => {
     const cable = await Cable.lay();

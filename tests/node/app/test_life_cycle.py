@@ -17,16 +17,11 @@ from tests.support.in_cluster import cluster
 
 pytestmark = pytest.mark.long
 PULL = "/topics/t/groups/g/pull"
-PREFER = b"prefer: wait=30"
 PARSERS = pytest.mark.parametrize("newline", [b"\r\n", b"\n"], ids=["strict", "fallback"])
 
 
 def first(world):
     return getattr(world, "any", world)
-
-
-def patient(machine):
-    return Api(machine, prefer="wait=30")
 
 
 async def status_of(machine, path):
@@ -58,20 +53,20 @@ async def test_a_request_waits_for_a_starting_node_and_a_probe_does_not(clock, s
         began_s = trio.current_time()
         assert await status_of(machine, "/ready") == (503, "STARTING")
         assert trio.current_time() == began_s
-        await patient(machine).post("/topics/t/events", payload="x")
+        await Api(machine).post("/topics/t/events", payload="x")
 
 
 @pytest.mark.parametrize(
     ("prefer", "waits_s"),
     [
-        (None, 0),
+        (None, 30),
         ("wait=0", 0),
         ("wait=7", 7),
         ('respond-async, Wait = "5"; x=y, wait=9', 5),
         ("wait=" + "9" * 5000, 30),
-        ("wait=-3", 0),
-        ("wait=2.5", 0),
-        ("await=9", 0),
+        ("wait=-3", 30),
+        ("wait=2.5", 30),
+        ("await=9", 30),
     ],
     ids=lambda value: str(value)[:20],
 )
@@ -89,7 +84,7 @@ async def test_a_request_whose_client_left_during_the_start_is_not_stored(clock)
     async with standalone_api(clock) as (api, node):
         await launch_slowly(node)
         async with connected(node.node.http) as stream:
-            await stream.send_all(request("events", PREFER, payload="x", after="1h"))
+            await stream.send_all(request("events", payload="x", after="1h"))
             await trio.sleep(0.01)
         await node.settled()
         assert await api.pages("/topics/t/events") == []
@@ -104,7 +99,7 @@ def delay_dials(monkeypatch, delay_s):
     monkeypatch.setattr(Link, "_dial", dial_late)
 
 
-async def time_to_refuse(machine, prefer="wait=30"):
+async def time_to_refuse(machine, prefer=None):
     began_s = trio.current_time()
     problem = await Api(machine, prefer=prefer).post("/topics/t/events", 503, payload="x")
     assert problem["retryable"]
@@ -155,7 +150,7 @@ async def test_a_request_waits_for_a_node_whose_majority_answers_late(clock, mon
         await other.stop()
         delay_dials(monkeypatch, 0.75)
         machine.launch()
-        await patient(machine).get("/topics")
+        await Api(machine).get("/topics")
         await machine.settled()
 
 
@@ -168,7 +163,7 @@ async def test_requests_wait_again_once_a_majority_has_returned(clock):
         other.launch()
         await trio.sleep(0.11)
         assert await status_of(machine, "/ready") == (503, "STARTING")
-        await patient(machine).get("/topics")
+        await Api(machine).get("/topics")
         await machine.settled()
         await other.settled()
 
@@ -217,11 +212,11 @@ async def test_a_draining_node_leases_nothing_and_sends_its_client_elsewhere(clo
         assert {event["attempt"] for event in events} == {1}
 
 
-def get(path, newline, header=PREFER):
+def get(path, newline, header=b"accept: */*"):
     return newline.join([b"GET " + path + b" HTTP/1.1", b"host: localhost", header, b"", b""])
 
 
-async def keep_busy(stream, newline=b"\r\n", path=b"/api/v1/topics", header=PREFER):
+async def keep_busy(stream, newline=b"\r\n", path=b"/api/v1/topics", header=b"accept: */*"):
     """Send three requests, over a little more than a second."""
     for pause_s in (0, 0.6, 0.6):
         await trio.sleep(pause_s)
@@ -264,12 +259,9 @@ async def test_an_idle_connection_holds_up_a_stop_until_the_port_is_quiet(
 
 @everywhere
 @PARSERS
-@pytest.mark.parametrize("header", [b"accept: */*", b"prefer: wait=0", b"prefer: respond-async"])
-async def test_an_idle_client_that_allows_no_wait_does_not_hold_up_a_stop(
-    clock, start, newline, header
-):
+async def test_an_idle_client_that_allows_no_wait_does_not_hold_up_a_stop(clock, start, newline):
     async with start(clock) as (_, world), connected(first(world).node.http) as stream:
-        await keep_busy(stream, newline, header=header)
+        await keep_busy(stream, newline, header=b"prefer: wait=0")
         assert await time_to_stop(first(world)) < 0.2
         assert await stream.receive_some() == b""
 
@@ -278,7 +270,7 @@ async def test_an_idle_client_that_allows_no_wait_does_not_hold_up_a_stop(
 async def test_only_a_cluster_waits_for_what_follows_a_single_request(clock, start, stop_s):
     async with start(clock) as (_, world), connected(first(world).node.http) as stream:
         await trio.sleep(2)
-        await call(stream, "events", PREFER, payload="x")
+        await call(stream, "events", payload="x")
         assert await time_to_stop(first(world)) == pytest.approx(stop_s, abs=0.2)
 
 

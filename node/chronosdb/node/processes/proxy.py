@@ -214,4 +214,5 @@ class WorkerProxy:
         remote = exchange.remote
         claim = forwarded.describe_client(remote.address, remote.certificate_name, self._secret)
         passed: Headers = {name: given[name] for name in _REQUEST_HEADERS if name in given}
-        return {b"host": address.encode(), forwarded.HEADER: claim, **passed}
+        # The supervisor's own port waits for the caller, so an idle link must not hold up a stop.
+        return {b"host": address.encode(), b"prefer": b"wait=0", forwarded.HEADER: claim, **passed}

@@ -11,7 +11,6 @@ import jobs
 HEADERS = {"content-type": "application/json"}
 if jobs.CREDENTIALS:
     HEADERS["authorization"] = f"Bearer {jobs.SETTINGS['token']}"
-PROXIES = {"nginx", "haproxy"}
 TRUST = ssl.create_default_context(cafile=jobs.SETTINGS["ca"]) if jobs.CREDENTIALS else None
 
 
@@ -22,8 +21,6 @@ class Caller:
         self._name = name
         self._urls = [urlsplit(url) for url in jobs.SETTINGS["routes"][route]]
         self._keeps_connection = keeps_connection
-        # The manual's proxies add this header. Without one, it asks the caller to do so.
-        self._headers = HEADERS | ({} if route in PROXIES else {"prefer": "wait=30"})
         self._connection = None
         self._prefix = ""
 
@@ -50,7 +47,7 @@ class Caller:
     def _exchange(self, path, body):
         if not self._is_open():
             self._connect()
-        self._connection.request("POST", f"{self._prefix}/api/v1{path}", body, self._headers)
+        self._connection.request("POST", f"{self._prefix}/api/v1{path}", body, HEADERS)
         response = self._connection.getresponse()
         return response.status, response.read()
 

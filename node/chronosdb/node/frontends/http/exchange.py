@@ -28,6 +28,8 @@ STATUS_LINES: Final = {status: b"HTTP/1.1 %d %s" % (status, why) for status, why
 WITHOUT_BODY: Final = frozenset({204, 304})
 _FIRST_COUNTS: Final = frozenset({b"content-type", b"content-encoding", b"content-length"})
 #: The preference `wait` of RFC 7240, section 4.3.
+#: The longest wait for a start, which is the limit for any request's processing.
+_WAIT_MAX_S: Final = 30.0
 _PREFERRED_WAIT: Final = re.compile(rb'(?i)(?:^|,)\s*wait\s*=\s*"?([0-9]+)"?\s*(?:[;,]|$)')
 
 #: Header values by lowercase name.
@@ -208,9 +210,9 @@ App: TypeAlias = Callable[[Exchange], Awaitable[None]]
 
 
 def preferred_wait_s(header: bytes) -> float:
-    """Return the wait that a `Prefer` header allows. With one, a caller opts in to a restart's waits."""
+    """Return how long a caller waits for a restart, given its `Prefer` header. 0 declines."""
     found = _PREFERRED_WAIT.search(header)
-    return float(found[1]) if found else 0.0
+    return min(float(found[1]), _WAIT_MAX_S) if found else _WAIT_MAX_S
 
 
 def _pieces(body: bytes, start: int) -> list[bytes]:

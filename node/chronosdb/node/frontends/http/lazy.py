@@ -1,16 +1,12 @@
 """Loads the API on its first request, so that other nodes pay no startup time or memory for it."""
 
 from collections.abc import Awaitable, Callable
-from typing import Final
 
 from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.http.exchange import App, Disconnected, Exchange, preferred_wait_s
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.life_cycle import LifeCycle, Stage
-
-#: The longest wait for a start, which is the limit for any request's processing.
-_START_WAIT_MAX_S: Final = 30.0
 
 
 class LazyApplication:
@@ -43,14 +39,13 @@ class LazyApplication:
 
 
 async def wait_for_start(life: LifeCycle, exchange: Exchange) -> None:
-    """Hold a request for its node's start, if it asks to. Raise Disconnected if the client leaves.
+    """Hold a request for its node's start, unless it declines. Raise Disconnected if the client leaves.
 
     Raises:
         HttpError: the start is held up by other nodes.
     """
-    # A caller that does not ask may count on a prompt 503 to try another node.
     if wait_s := preferred_wait_s(exchange.headers.get(b"prefer", b"")):
-        await life.wait_for_start(min(wait_s, _START_WAIT_MAX_S))
+        await life.wait_for_start(wait_s)
     if exchange.is_abandoned:  # It may have sent the request to another node since.
         raise Disconnected
     if life.stage is Stage.STARTING and life.lacks_majority:

@@ -151,7 +151,7 @@ class Server:
         During a drain, a proxy reaches for the idle connections in its pool, so a close is likely to
         cross a request. In a cluster, they stay open for as long as that goes on. A standalone node
         closes them first, as nobody else serves its clients during its stop. A port that is quiet
-        closes them at once, and so does any port if their clients have not sent `Prefer: wait`.
+        closes them at once, and so does any port if their clients have sent `Prefer: wait=0`.
 
         If the wait is cancelled, so are the handlers, which then respond with an error.
         """
