@@ -10,6 +10,7 @@ from chronosdb.client import ChronosError, LeaseLost, Overloaded
 from chronosdb.client.consuming.attachment import Source
 from chronosdb.client.consuming.resuming import Resumer
 from chronosdb.node.controller.lifecycle import HeartbeatSender
+from chronosdb.node.partition.delivering import grace
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing.network import AnyioStream
 from tests.node.groups.running_jobs import (
@@ -459,9 +460,39 @@ async def test_a_planned_restart_withholds_only_the_pulled_events_for_their_leas
         assert ids(await pull(api, 10)) == ["a"]
 
 
+@pytest.mark.parametrize("restarts", [1, 2])
+async def test_a_buffered_event_does_not_wait_for_an_http_job(clock, restarts):
+    async with standalone(clock, "a", "b") as (node, db):
+        await pull(Api(node))
+        async with db.consume("t", group="g", mode="shared") as events:
+            await trio.sleep(0.1)
+            for _ in range(restarts):
+                await node.restart()
+            assert await received(events, GRACE_S + 1) == ["b"]
+
+
+async def test_a_missing_member_is_not_awaited_for_the_lease_of_an_http_job(clock):
+    async with standalone(clock, "a", "b") as (node, db):
+        await pull(Api(node))
+        async with (line := Line(node)).consume() as lost:
+            await start(lost)
+            line.block()
+            await node.restart()
+            async with join(db) as events:
+                assert await received(events, GRACE_S - 1) == []
+                assert await received(events, 2) == ["b"]
+
+
+@pytest.fixture
+def unlisted(monkeypatch):
+    """Let no HTTP lease fit into a handover. None is listed before an upgrade is finalized, either."""
+    monkeypatch.setattr(grace, "PULLED_LEASE_BYTES", 2**40)
+
+
+@pytest.mark.usefixtures("unlisted")
 @pytest.mark.parametrize("silent_s", [2, GRACE_S + 1])
 @pytest.mark.parametrize(("verb", "restarts"), [("ack", 1), ("extend", 1), ("extend", 2)])
-async def test_a_buffered_event_waits_for_http_jobs_only_until_they_are_heard_of(
+async def test_a_buffered_event_waits_for_unlisted_leases_only_until_they_are_heard_of(
     clock, verb, restarts, silent_s
 ):
     async with standalone(clock, "a", "b") as (node, db):
@@ -476,9 +507,10 @@ async def test_a_buffered_event_waits_for_http_jobs_only_until_they_are_heard_of
             assert (await events.receive(1)).message_id == "b"
 
 
+@pytest.mark.usefixtures("unlisted")
 @pytest.mark.parametrize("heard_s", [0, GRACE_S + 2])
 @pytest.mark.parametrize("verb", ["ack", "extend"])
-async def test_a_missing_member_is_not_awaited_for_the_lease_of_an_http_job(clock, verb, heard_s):
+async def test_a_missing_member_is_not_awaited_for_an_unlisted_lease(clock, verb, heard_s):
     async with standalone(clock, "a", "b") as (node, db):
         [job] = await pull(api := Api(node))
         async with (line := Line(node)).consume() as lost:
@@ -495,8 +527,13 @@ async def test_a_missing_member_is_not_awaited_for_the_lease_of_an_http_job(cloc
                 assert await received(events, 40) == []
 
 
+@pytest.mark.parametrize("is_listed", [True, False])
 @pytest.mark.parametrize("restarts", [1, 2])
-async def test_a_backlog_waits_for_no_lease_if_a_restart_follows_a_crash(clock, restarts):
+async def test_a_backlog_waits_for_no_lease_if_a_restart_follows_a_crash(
+    clock, request, restarts, is_listed
+):
+    if not is_listed:
+        request.getfixturevalue("unlisted")
     async with standalone(clock, "a", "b") as (node, _):
         [kept] = await pull(api := Api(node))
         renewal = {"receipts": [kept["receipt"]], "lease": 60}

@@ -312,6 +312,23 @@ async def test_a_pulled_event_keeps_a_lease_that_was_extended(site):
 
 
 @pytest.mark.long
+async def test_long_leases_outlast_a_restart_a_split_and_another_restart(clock):
+    async with standalone(clock) as (node, db):
+        api = Api(node)
+        for name in "abcdef":
+            await db.publish("t", b"", message_id=name, key=name)
+        jobs = (await api.post(f"{GROUP}/pull", limit=6, wait=1))["events"]
+        receipts = [job["receipt"] for job in jobs]
+        await api.post(f"{GROUP}/extend", 204, receipts=receipts, lease=200)
+        await node.restart()
+        await trio.sleep(30)  # After a restart, a split waits for an ack timeout.
+        await split(db)
+        await node.restart()
+        assert (await api.post(f"{GROUP}/pull", wait=50))["events"] == []
+        await api.post(f"{GROUP}/nack", 204, receipts=receipts)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["crash", "rebuild"])
 async def test_a_loan_outlasts_a_restart(clock, how):
     async with standalone(clock) as (node, db), join(db) as events:

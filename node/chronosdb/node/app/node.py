@@ -118,6 +118,7 @@ from chronosdb.node.splitting.loans import LoanCollector
 from chronosdb.node.splitting.participant import Participant
 from chronosdb.node.splitting.splits import Splits
 from chronosdb.node.tls.node_tls import NodeTls
+from chronosdb.raft import FeatureLevel
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import LogOptions
 from chronosdb.wal.layout import DataDir
@@ -465,6 +466,7 @@ class Node:
         grace_rules = backend.consumers.grace_rules
         grace_rules.reachable_s = lambda: self.life.reachability.since_s
         grace_rules.may_be_unnoticed = self.life.reachability.may_be_unnoticed
+        grace_rules.lists_leases = lambda: mode.metadata.view.feature_level >= FeatureLevel.V10
         opener.context = partial(partition_context, mode.metadata, grace_rules, repeats)
         clock.on_step.append(broker.review_times)
         loans = LoanCollector(broker, backend.consumers)

@@ -22,7 +22,7 @@ from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.partition.delivering.group import FORMER_HOLDER, Group
-from chronosdb.node.partition.delivering.members import PARENT, Member
+from chronosdb.node.partition.delivering.members import INHERITED, PARENT, Member
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.records import FailureNote, pack_runs
 from chronosdb.node.partition.views.early_acks import Runner
@@ -281,8 +281,8 @@ class _Report:
         """Return the lease of a reported attempt, which the parent holds if its event has moved."""
         for *_, lease in self._group.leases.leases(*_run(one)):
             holder = self._holder(lease, one)
-            is_own = holder and holder.member == self.worker.member and lease.attempt == one.attempt
-            if is_own or lease.member == PARENT:
+            is_own = lease.member == INHERITED or (holder and holder.member == self.worker.member)
+            if (is_own and lease.attempt == one.attempt) or lease.member == PARENT:
                 return lease
         return None
 

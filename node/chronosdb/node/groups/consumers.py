@@ -326,6 +326,13 @@ class Consumers:
         for key, group in list(self._by_topic.get(partition.id.topic, {}).items()):
             if group.topic_id == partition.id.topic_id:
                 self._open_in(key, group, partition)
+        # Only an open group knows that such events are running, which a cancel or a split must know.
+        for name, saved in partition.groups.items():
+            if saved.roster and saved.roster.handover and saved.roster.handover.leases:
+                with suppress(NotFound):
+                    mode = self._broker.group(partition.id.topic, name).mode
+                    if partition.deliveries.opened_group(name) is None:
+                        self.open_group(partition, name, mode)
 
     def deposed(self, partition: Partition) -> None:
         """Stop serving a partition; its next leader asks the members for their leases."""

@@ -15,6 +15,7 @@ from chronosdb.node.groups.pulling.attempts import ack_attempts, delay_of_at_lea
 from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.members import INHERITED
 from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
@@ -193,15 +194,18 @@ class PullMember:
         generation = leader.deliveries.generation(self._group) if exists else None
         current = [lease for lease in request.leases if lease.generation == generation]
         lost = [lease for lease in request.leases if lease.generation != generation]
+        if not current:
+            return LeasesLost(lost, [])
         replies = []
         stopping = []
-        if request.verdict == "ack" and current:
+        group = leader.deliveries.group(self._group)
+        self._claim_inherited(group, request, current)
+        if request.verdict == "ack":
             attempts = [(lease.position, lease.attempt) for lease in current]
-            group = leader.deliveries.group(self._group)
             lost += self._given_to_others(group, current, request.worker)
             worker = request.worker or self.subscription.worker
             replies = ack_attempts(group, self.subscription, attempts, worker)
-        elif request.verdict == "extend":  # This writes nothing, so there is no reply to wait for.
+        elif request.verdict == "extend":
             extended = self._extend_held(leader, request, current)
             for lease in current:
                 if not (extended or self._apply(leader, request, lease, lambda _error: None)):
@@ -215,10 +219,15 @@ class PullMember:
                     replies.append(reply)
                 else:
                     lost.append(lease)
-        for reply in replies:
-            if (error := await reply.get()) is not None:
-                raise error
+        await _durable(group, request, replies)
         return LeasesLost(lost, stopping)
+
+    def _claim_inherited(self, group: Group, request: SettleLeases, leases: list[Lease]) -> None:
+        """Take over those of the leases that a former leader has handed over."""
+        member = self.subscription
+        for lease in leases if group.queue.in_flight(INHERITED) else ():
+            if group.grace.claim_inherited(member, lease.position, lease.attempt):
+                member.set_holder(request.partition, lease.position, request.worker)
 
     def _given_to_others(
         self, group: Group, leases: list[Lease], worker: m.WorkerInfo | None
@@ -320,3 +329,15 @@ class PullMember:
         if isinstance(message, m.Deliver):
             self._frames.append(message)
             self._nbytes += len(message.batch)
+
+
+async def _durable(
+    group: Group, request: SettleLeases, replies: list[Future[ChronosError | None]]
+) -> None:
+    """Wait for a verdict's writes, and raise the first error."""
+    if request.verdict == "extend" or request.release is not None:  # These have no record.
+        replies.append(restated := Future[ChronosError | None]())
+        group.grace.restate(restated.set)
+    for reply in replies:
+        if (error := await reply.get()) is not None:
+            raise error

@@ -8,7 +8,8 @@ As in NFSv4 (RFC 7530, 9.6.2), a new leader begins with a *grace period*. It wit
 that may have been delivered, and *awaits* the members on the roster, asking each for its leases.
 The period ends with the last answer, or at a deadline, towards which only the time counts in which
 members can reach the node. After a planned change of leader, a *handover* in the log names the
-leased events exactly, so that no others are withheld.
+leased events exactly, so that no others are withheld. It also has the deadline of each HTTP client's
+lease; see `inherited.py`.
 
 A member whose connection is lost is *absent*. It gets a short grace period of its own, in which it
 keeps its leases. Those of events that it is known not to have started end sooner.
@@ -19,23 +20,28 @@ later attempt.
 
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.failures import CRASH_TEXT, Cause
 from chronosdb.node.partition.delivering.host import Host
-from chronosdb.node.partition.delivering.members import LeaseReport, Member
+from chronosdb.node.partition.delivering.inherited import InheritedLeases
+from chronosdb.node.partition.delivering.members import INHERITED, LeaseReport, Member
 from chronosdb.node.partition.delivering.modes import Rules
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.reasons import HeldLeases, Reason
 from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
 from chronosdb.node.partition.stored.records import (
     LAST_START_BYTES,
+    PULLED_LEASE_BYTES,
     Handover,
+    PulledLease,
     Run,
     pack_runs,
     unpack_runs,
@@ -59,6 +65,8 @@ _RELEASES_PER_CALL: Final = 16
 _STALL_CHECK_MS: Final = 500
 #: The most keys whose last starts a handover names.
 _LAST_STARTS_MAX: Final = 16_384
+#: A handover that no change of leader has followed within this time has failed.
+_HANDOVER_MS: Final = 10_000
 
 
 @dataclass(slots=True)
@@ -73,6 +81,8 @@ class GraceRules:
     reachable_s: Callable[[], float] = lambda: 0.0
     #: Tells whether a balancer may yet notice this node's start, which would make that time later.
     may_be_unnoticed: Callable[[], bool] = lambda: False
+    #: Tells whether the feature level lets a handover list the leases of HTTP clients.
+    lists_leases: Callable[[], bool] = lambda: False
 
 
 class _Endings(Protocol):
@@ -100,6 +110,7 @@ class _Group(Protocol):
     def ack(self, runs: Sequence[Run], outcome: Outcome, *, member: int) -> None: ...
     def release(self, member: Member, reason: Reason) -> None: ...
     def resumed(self, member: Member) -> None: ...
+    def settle_stopped(self) -> None: ...
 
 
 class _Absence(NamedTuple):
@@ -158,6 +169,9 @@ class Grace:
         #: The events that HTTP clients may hold, if that log named them separately.
         self._pulled: list[Run] | None = None
         self._absent: dict[int, _Absence] = {}
+        self._inherited: InheritedLeases | None = None
+        #: When this leader last logged a handover, on the monotonic clock.
+        self._handed_over_ms: int | None = None
 
     def begin(self, roster: Roster, end: int) -> None:
         """Begin the grace period: withhold the events that the members on `roster` may hold.
@@ -170,12 +184,6 @@ class Grace:
         self._is_exact = roster.handover is not None and roster.handover.is_exact
         if roster.handover is not None and roster.handover.pulled is not None:
             self._pulled = unpack_runs(roster.handover.pulled)
-        if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
-            # A client that pulls over HTTP need not call again before its lease ends, so wait that
-            # long. A split also honours the extensions beyond an ack timeout.
-            self._pulled_until_ms = now.to_monotonic(roster.handover.pulled_until_ms)
-            timeout_ms = self._queue.policy.ack_timeout_ms
-            self._pulled_wait_ms = MAX_EXTEND_MS if self._is_split() else timeout_ms
         # If the log has forked since, no lease can be resumed.
         self._is_waiting = (
             bool(self._rules.grace_ms) and roster.generation == self._group.generation
@@ -185,7 +193,30 @@ class Grace:
         if self._awaited:
             self._is_withholding = True
             self._queue.withhold(maybe_leased(roster, end), now.wall_ms + _SKEW_MS)
+            if roster.handover is not None and PULLERS in self._awaited and self._is_waiting:
+                self._await_pullers(roster.handover, now)
             self._check_deadlines()
+
+    def _await_pullers(self, handover: Handover, now: Instant) -> None:
+        """Keep the leases of HTTP clients, which need not call again before those end.
+
+        Those that the handover does not list prolong the grace period, by an ack timeout at most.
+        So do those whose events a split has moved away, without that limit.
+        """
+        loans = self._group.saved.loans
+        lent = loans.lent if loans and loans.parent != self._host.partition else RunSet()
+        own = [
+            one._replace(start=start, stop=stop)
+            for one in handover.leases
+            for start, stop in lent.gaps(one.start, one.stop)
+        ]
+        if own:
+            self._inherited = InheritedLeases(self._queue, own, now)
+        moved = self._group.borrowed.positions if self._group.borrowed else RunSet()
+        ends_ms = [one.deadline_ms for one in own if moved.overlaps(one.start, one.stop)]
+        self._pulled_until_ms = now.to_monotonic(max([handover.pulled_until_ms, *ends_ms]))
+        timeout_ms = self._queue.policy.ack_timeout_ms
+        self._pulled_wait_ms = MAX_EXTEND_MS if self._is_split() else timeout_ms
 
     def _is_split(self) -> bool:
         return bool(self._group.borrowed or self._group.saved.lent)
@@ -289,6 +320,43 @@ class Grace:
                 self._group.leases.resume(start, min(stop, fired), lease, replaces)
         self._group.resumed(member)
         self.review()
+
+    def claim_inherited(self, member: Member, position: int, attempt: int) -> bool:
+        """Pass an inherited lease to the pulling member, and return whether there was one.
+
+        It keeps its deadline. If that has passed while no leader served, it gets a new one.
+        """
+        pieces = self._inherited.within(position, position + 1) if self._inherited else ()
+        for start, stop, held in pieces:
+            if held.attempt == attempt:
+                now_ms = self._host.clock.monotonic_ms()
+                lease = held._replace(member=member.id)
+                if lease.deadline_ms <= now_ms:
+                    lease = lease._replace(deadline_ms=now_ms + self._queue.policy.ack_timeout_ms)
+                self._track(member)
+                self._queue.resume(start, stop, lease, lambda _held: True)
+                self._group.resumed(member)
+                return True
+        return False
+
+    def restate(self, outcome: Outcome) -> None:
+        """Keep a logged handover true after HTTP clients have extended or released leases.
+
+        While the leader may be changing, `outcome` waits for a new record, so that no client is
+        told a deadline which the next leader would not know. An older handover is revoked instead.
+        """
+        handover = self._roster.handover
+        since_ms = self._handed_over_ms
+        now = self._host.clock.instant()
+        if handover is None or not handover.leases:
+            outcome(None)
+        elif since_ms is None or now.monotonic_ms > since_ms + _HANDOVER_MS:
+            self._roster.add(PULLERS)
+            outcome(None)
+        else:
+            leases = _on_wall_clock(self._pulled_leases(self._leases()), now)
+            holders = {*self._roster.entries, PULLERS}
+            self._roster.hand_over(holders, replace(handover, leases=leases), outcome)
 
     def resume_handed_over(self, member: Member, run: Run, attempt: int) -> None:
         """Restore the leases on events that a silent member has not started, and cannot report.
@@ -398,7 +466,7 @@ class Grace:
     def resumable(self) -> RunSet | None:
         """Return the unfinished events that are leased, if the next leader can resume them all."""
         pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
-        holders = (self._members.get(lease.member) for *_, lease in pieces)
+        holders = (self._members.get(one.member) for *_, one in pieces if one.member != INHERITED)
         can_report = all(member is not None and member.entry != PLAIN for member in holders)
         if pieces and not (can_report and self._rules.grace_ms and len(pieces) <= RECORD_ROWS):
             return None
@@ -412,27 +480,26 @@ class Grace:
         """
         # The next leader has another monotonic clock, so the record holds wall-clock times.
         now = self._host.clock.instant()
-        pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
-        runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
-        is_awaiting = bool(self._queue.withheld)
-        if borrowed := self._group.borrowed:
-            pieces += borrowed.table.following(0, RECORD_ROWS + 1)
-            is_awaiting |= borrowed.is_unreported
+        pieces = self._leases()
+        own = self._queue.next_leases(0, RECORD_ROWS + 1)
+        runs = list(iter(RunSet([*(piece[:2] for piece in own), *self._queue.withheld])))
+        borrowed = self._group.borrowed
+        is_awaiting = bool(self._queue.withheld) or bool(borrowed and borrowed.is_unreported)
         holders = self._awaited.copy() if is_awaiting else set()
         pulled = RunSet()
         pulled_until_ms = 0
         if PULLERS in holders:
             pulled = self._maybe_pulled()
             pulled_until_ms = now.to_wall(self._until_ms(now.monotonic_ms))
-        held: defaultdict[int, RunSet] = defaultdict(RunSet)
-        for start, stop, lease in pieces:
-            if (member := self._members.get(lease.member)) is not None:
-                holders.add(member.entry)
-                held[member.id].add(start, stop)
-                member.handed_over[self._host.partition] = held[member.id]
-                if member.entry == PULLERS:
-                    pulled.add(start, stop)
-                    pulled_until_ms = max(pulled_until_ms, now.to_wall(lease.deadline_ms))
+        holders |= self._note_holders(pieces)
+        leases = _on_wall_clock(self._pulled_leases(pieces), now)
+        for lease in leases:
+            holders.add(PULLERS)
+            pulled.add(lease.start, lease.stop)
+        has_room = len(leases) * PULLED_LEASE_BYTES <= self._host.record_bytes // 4
+        if not (has_room and self._rules.lists_leases()):
+            pulled_until_ms = max([pulled_until_ms, *(one.deadline_ms for one in leases)])
+            leases = []
         logged = self._group.saved.roster
         last_starts = self._hand_over_rates(now)
         is_needed = holders or last_starts or self._roster.entries or (logged and logged.entries)
@@ -446,10 +513,38 @@ class Grace:
             until_ms = pulled_until_ms if is_exact else 0
             is_mixed = PULLERS in holders and (len(holders) > 1 or self._pulled is not None)
             named = pack_runs(pulled) if is_mixed else None
-            handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts, named)
+            handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts, named, leases)
+            self._handed_over_ms = now.monotonic_ms
             self._roster.hand_over(holders, handover, outcome)
         else:
             outcome(None)
+
+    def _leases(self) -> list[Piece]:
+        """Return the leases, also on borrowed events; more than `RECORD_ROWS` if there are."""
+        pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
+        if borrowed := self._group.borrowed:
+            pieces += borrowed.table.following(0, RECORD_ROWS + 1)
+        return pieces
+
+    def _note_holders(self, pieces: Iterable[Piece]) -> set[int]:
+        """Note in each member which of the leases it has, and return those members' entries."""
+        held: defaultdict[int, RunSet] = defaultdict(RunSet)
+        entries = set()
+        for start, stop, lease in pieces:
+            if (member := self._members.get(lease.member)) is not None:
+                entries.add(member.entry)
+                held[member.id].add(start, stop)
+                member.handed_over[self._host.partition] = held[member.id]
+        return entries
+
+    def _pulled_leases(self, pieces: Iterable[Piece]) -> Iterator[Piece]:
+        """Yield the leases that HTTP clients hold."""
+        for start, stop, lease in pieces:
+            member = self._members.get(lease.member)
+            if member is not None and member.entry == PULLERS:
+                yield start, stop, lease
+            elif lease.member == INHERITED and self._inherited:
+                yield from self._inherited.within(start, stop)
 
     def _maybe_pulled(self) -> RunSet:
         """Return the withheld events that HTTP clients may hold."""
@@ -520,10 +615,10 @@ class Grace:
             self._remove_if_unused(member.entry)
 
     def _remove_if_unused(self, entry: int) -> None:
-        """Remove an entry from the roster, unless a member uses it or it is awaited."""
+        """Remove an entry from the roster, unless it is awaited or anyone may hold leases under it."""
         if not self._sharers[entry]:
             del self._sharers[entry]
-            if entry not in self._awaited:
+            if entry not in self._awaited and not (entry == PULLERS and self._inherited):
                 self._roster.remove(entry)
 
     def _stalled(self) -> list[Member]:
@@ -559,8 +654,24 @@ class Grace:
             runs = self._queue.visible.exact(list(iter(self._queue.withheld)))
             repeats.of_worker(group.name, Reason.UNREPORTED, None, runs)
 
+    def _end_inherited(self) -> list[int]:
+        """End the overdue inherited leases after the grace period; return the next deadline, if any."""
+        if (inherited := self._inherited) is None or PULLERS in self._awaited:
+            return []
+        if ended := inherited.end_overdue(self._host.clock.instant()):
+            for run in self._group.saved.stopping:
+                ended.remove(*run)
+            self._host.repeats.of_worker(self._group.name, Reason.UNREPORTED, None, ended)
+            self._group.settle_stopped()
+        self._host.wake()
+        if inherited:
+            return [inherited.next_end_ms]
+        self._inherited = None
+        self._remove_if_unused(PULLERS)
+        return []
+
     def _check_deadlines(self) -> None:
-        """End the absences and the grace period whose time is up, and schedule the next check."""
+        """End whatever wait is over, and schedule the next check."""
         if self._is_closed:
             return
         now_ms = self._host.clock.monotonic_ms()
@@ -579,12 +690,22 @@ class Grace:
             if not self._awaits_balancer():
                 self._end_grace_period()
             until_ms = now_ms + _STALL_CHECK_MS
+        deadlines_ms = self._end_inherited()
         self.review()
-        deadlines_ms = [absence.next_ms for absence in self._absent.values()]
+        deadlines_ms += (absence.next_ms for absence in self._absent.values())
         if self._awaited:
             deadlines_ms.append(until_ms)
         if deadlines_ms:
             self._host.agenda.after(min(deadlines_ms) - now_ms, self._check_deadlines, _TICK_MS)
+
+
+def _on_wall_clock(pieces: Iterable[Piece], now: Instant) -> list[PulledLease]:
+    return [
+        PulledLease(
+            start, stop, one.attempt, now.to_wall(one.deadline_ms), now.to_wall(one.leased_ms)
+        )
+        for start, stop, one in pieces
+    ]
 
 
 def maybe_leased(roster: Roster | None, end: int) -> RunSet:

@@ -6,20 +6,16 @@ usual rules then apply to that end; see `views/loans.py`.
 """
 
 from collections.abc import Iterable
-from typing import Final
 
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.group import Group
-from chronosdb.node.partition.delivering.members import PARENT
+from chronosdb.node.partition.delivering.members import ENDLESS_MS, PARENT
 from chronosdb.node.partition.delivering.reasons import HeldLeases
 from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, Run
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.sched import Lease, RunSet
 from chronosdb.wire.errors import ChronosError
-
-#: Only the parent ends these leases, so they last for a century.
-_LEASE_MS: Final = 100 * 365 * 86_400_000
 
 
 def lease_to_parent(group: Group, runs: RunSet) -> None:
@@ -85,5 +81,5 @@ def _at_attempt(group: Group, end: LoanEnd) -> list[tuple[int, int, int]]:
 
 
 def _lease(group: Group, start: int, stop: int, attempt: int) -> None:
-    lease = Lease(PARENT, attempt, group.host.clock.monotonic_ms() + _LEASE_MS)
+    lease = Lease(PARENT, attempt, group.host.clock.monotonic_ms() + ENDLESS_MS)
     group.queue.resume(start, stop, lease, lambda held: held.member == PARENT)

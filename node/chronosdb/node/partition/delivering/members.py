@@ -20,6 +20,10 @@ from chronosdb.wire.messages import Deliver, KeepsHistory, Message, Sharing, Wor
 
 #: An id that no member has. It holds the events that are lent to the parent partition; see `lent.py`.
 PARENT: Final = -1
+#: Another such id. It holds a former leader's leases of HTTP clients; see `inherited.py`.
+INHERITED: Final = -2
+#: The length of those two's leases, which the queue must not end: a century.
+ENDLESS_MS: Final = 100 * 365 * 86_400_000
 #: How long a member may keep events in its buffer while another member is idle.
 _REQUEST_AFTER_MS: Final = 100
 

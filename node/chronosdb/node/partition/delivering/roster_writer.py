@@ -43,6 +43,8 @@ class RosterWriter:
         self.entries = roster.entries.copy()
         #: The entries whose members may be sent events, because any next leader waits for them.
         self.logged: set[int] = set() if roster.handover else roster.entries.copy()
+        #: The handover that the next leader would find.
+        self.handover = roster.handover
         #: The changes that wait, and those being written. True adds an entry, and False removes it.
         self._queued: dict[int, bool] = {}
         self._writing: dict[int, bool] = {}
@@ -52,6 +54,7 @@ class RosterWriter:
         """Have an entry written, unless it is logged or about to be."""
         if entry not in self.logged and not self._queued.get(entry, self._writing.get(entry)):
             self.entries.add(entry)
+            self.handover = None
             self._queued[entry] = True
             self._agenda.soon(self._write)
 
@@ -70,6 +73,7 @@ class RosterWriter:
         another event, which tells the next leader that the handover is out of date.
         """
         self.entries = set(holders)
+        self.handover = handover
         self.logged.clear()
         self._queued = {}
         self._writing = {}

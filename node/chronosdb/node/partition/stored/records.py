@@ -226,13 +226,25 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
 
 #: The most that an entry of `Handover.last_starts` takes.
 LAST_START_BYTES: Final = 28
+#: The same for one item of `Handover.leases`.
+PULLED_LEASE_BYTES: Final = 40
+
+
+class PulledLease(NamedTuple):
+    """An HTTP client's lease on the positions `[start, stop)`. Times are on the wall clock."""
+
+    start: int
+    stop: int
+    attempt: int
+    deadline_ms: int
+    leased_ms: int
 
 
 class Handover(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The leases that a group had when its leader stopped delivering."""
 
     runs: bytes
-    #: When the last lease of a pulled event ends, or 0 if the next leader is not to wait for that.
+    #: When the last pulled lease ends that is not in `leases`, or 0 if the next leader is not to wait for that.
     pulled_until_ms: int
     #: False if `runs` also has events that were withheld after a crash, and so may be a backlog.
     is_exact: bool = True
@@ -240,6 +252,8 @@ class Handover(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     last_starts: list[tuple[bytes, int]] = []
     #: The part of `runs` that HTTP clients may hold, if other members hold some too.
     pulled: bytes | None = None
+    #: The leases of HTTP clients, from feature level 10.
+    leases: list[PulledLease] = []
 
 
 class RosterChange(msgspec.Struct, frozen=True, array_like=True):

@@ -497,6 +497,7 @@ def roster(
     nbytes = len(change.group) + len(change.added) + len(change.removed) + len(leased)
     if change.handover is not None:
         nbytes += records.LAST_START_BYTES * len(change.handover.last_starts)
+        nbytes += records.PULLED_LEASE_BYTES * len(change.handover.leases)
     return WriteProposal(draft, outcome, _OVERHEAD + nbytes)
 
 
