@@ -113,8 +113,8 @@ class Puller:
         )
         return status != 409
 
-    async def extend(self, held):
-        await self._post("extend", {"receipts": [held.handle], "lease": 1})
+    async def extend(self, held, lease_s=1):
+        await self._post("extend", {"receipts": [held.handle], "lease": lease_s})
 
     async def is_told(self, held, _wait_s):
         answer = await self._post("extend", {"receipts": [held.handle], "lease": 1, "wait": 3})

@@ -160,6 +160,7 @@ class Generator:
         self._aside = Random(f"{seed} aside")
         self._outages = Random(f"{seed} outages")
         self._outage_share = 0.1 if seed > FIXED_SEEDS else 0
+        self._leases = Random(f"{seed} leases")
         self._splits = Random(f"{seed} splits")
         has_splits = seed >= SPLIT_SEEDS or (seed > FIXED_SEEDS and self._splits.random() < 0.3)
         self._split_share = 0.06 if has_splits else 0
@@ -217,6 +218,8 @@ class Generator:
             yield "step_clock", self._step_clock()
         if rules.held and self._outages.random() < self._outage_share:
             yield "restart_proxy", {"seconds": self._outages.choice((0, 1, 4))}
+        if rules.held and self._leases.random() < self._outage_share:
+            yield "outlast", {"index": self._leases.randrange(3)}
         if self._overloads.random() < self._overload_share:
             yield "overload", {"via": self._overloads.choice(_CALLS)}
         if self._splits.random() < self._split_share:

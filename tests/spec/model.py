@@ -1080,8 +1080,8 @@ class Model:
 
     # ---- time, retention and compaction ------------------------------------------------------
 
-    def advance(self, hours):
-        """Let time pass. Leases run out, as failed attempts."""
+    def advance(self, hours, extended=None):
+        """Let time pass. Leases run out as failed attempts, but for an `extended` (group, event)."""
         running = [(group, one) for group in self.groups.values() for one in self.running(group)]
         for event in self._unmet:  # No pass runs during a jump.
             event.needed_until = self.now + hours + self.settings.window
@@ -1091,7 +1091,8 @@ class Model:
             group.served.clear()
         self._fire()
         for group, event in running:
-            self.fail(group, event, "ack timeout")
+            if (group.name, event) != extended:
+                self.fail(group, event, "ack timeout")
 
     def settle(self):
         """Do what happens by itself after a call. Return the events that webhooks receive."""

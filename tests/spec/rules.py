@@ -651,7 +651,7 @@ class Rules:
 
     # ---- time and faults ---------------------------------------------------------------------
 
-    async def advance(self, hours):
+    async def advance(self, hours, extended=None):
         model = self.model
         has_webhook = any(one.consumer == "webhook" for one in model.groups.values())
         waiting = {one.content.id for one in model.effects if one.verb in {"replace", "keep"}}
@@ -679,21 +679,38 @@ class Rules:
             await self.world.db.resume_group(TOPIC, name)
         await self._note_new_leaders()
         before = len(model.fired[0]), len(model.logs[0])
-        model.advance(hours)
+        model.advance(hours, extended)
         if model.effects:
             self._posts.update(event.content.payload for event in model.settle())
             await eventually(audit.raced, self.world, model, *before)
         await self._schedules.advance(hours)
         await self.jobs.advance(hours)
-        # Only a retry that is still waiting can be acked late.
+        # Only a retry that is still waiting can be acked late. An extended lease goes on.
         self.held = {
             (name, event): got
             for (name, event), got in self.held.items()
-            if model.state(model.groups[name], event) == "retrying"
+            if model.state(model.groups[name], event) == "retrying" or (name, event) == extended
         }
         if model.settings.cleanup != "keep":
             self._posts.update(event.content.payload for event in model.settle())
             await eventually(audit.fired, self.world, model)
+
+    async def outlast(self, index):
+        """A lease that was extended over HTTP outlasts a planned restart and an ack timeout (I44)."""
+        model = self.model
+        pulled = [
+            (name, event)
+            for name, event in self.held
+            if model.groups[name].consumer == "http"
+            if model.state(model.groups[name], event) == "running" and not event.erased
+        ]
+        if self.world.cluster or not pulled:
+            return
+        name, event = place = pulled[index % len(pulled)]
+        await self._consumers[name].extend(self.held[place], lease_s=1.5 * HOUR_MS / 1000)
+        await self.restart("stop", event.partition, resume=True)
+        await self.advance(1, extended=place)
+        await self.nack(name, [one for own, one in self.held if own == name].index(event))
 
     async def step_clock(self, hours, partition):
         """Put a leader's clock ahead for less than `clock_step_hold`, which changes nothing."""

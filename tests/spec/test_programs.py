@@ -362,6 +362,11 @@ def test_a_running_event_outlasts_the_restart_of_a_proxy():
 SPLIT = step("split", via="native", factor=4)
 
 
+@pytest.mark.parametrize("splits", [[], [SPLIT]], ids=["whole", "split"])
+def test_an_extended_lease_outlasts_a_restart_and_the_ack_timeout(splits):
+    check(publish(1), group(consumer="http"), RECEIVE, *splits, step("outlast", index=0), AUDIT)
+
+
 @pytest.mark.long
 def test_an_erasure_reaches_the_copies_of_a_refused_effect():
     clash = publish(2, "bob", "transaction", id="e1", at=4.5, replace=True)

@@ -329,6 +329,22 @@ async def test_long_leases_outlast_a_restart_a_split_and_another_restart(clock):
 
 
 @pytest.mark.long
+async def test_the_lease_of_a_dead_http_worker_ends_at_its_deadline_after_a_split(clock):
+    async with standalone(clock) as (node, db):
+        api = Api(node)
+        for name in "abcdef":
+            await db.publish("t", b"", message_id=name, key=name)
+        kept, *_ = (await api.post(f"{GROUP}/pull", limit=6, wait=1))["events"]
+        end_s = trio.current_time() + 30
+        await api.post(f"{GROUP}/extend", 204, receipts=[kept["receipt"]], lease=200)
+        await split(db)
+        await trio.sleep_until(end_s - 1)
+        assert (await api.post(f"{GROUP}/pull"))["events"] == []
+        await trio.sleep(3)
+        assert sorted(ids((await api.post(f"{GROUP}/pull", limit=6))["events"])) == list("bcdef")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["crash", "rebuild"])
 async def test_a_loan_outlasts_a_restart(clock, how):
     async with standalone(clock) as (node, db), join(db) as events:

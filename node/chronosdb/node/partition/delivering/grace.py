@@ -200,8 +200,8 @@ class Grace:
     def _await_pullers(self, handover: Handover, now: Instant) -> None:
         """Keep the leases of HTTP clients, which need not call again before those end.
 
-        Those that the handover does not list prolong the grace period, by an ack timeout at most.
-        So do those whose events a split has moved away, without that limit.
+        Those that the handover does not list prolong the grace period, by an ack timeout at most
+        unless the topic was split. The parent partition keeps the leases of lent events.
         """
         loans = self._group.saved.loans
         lent = loans.lent if loans and loans.parent != self._host.partition else RunSet()
@@ -211,10 +211,8 @@ class Grace:
             for start, stop in lent.gaps(one.start, one.stop)
         ]
         if own:
-            self._inherited = InheritedLeases(self._queue, own, now)
-        moved = self._group.borrowed.positions if self._group.borrowed else RunSet()
-        ends_ms = [one.deadline_ms for one in own if moved.overlaps(one.start, one.stop)]
-        self._pulled_until_ms = now.to_monotonic(max([handover.pulled_until_ms, *ends_ms]))
+            self._inherited = InheritedLeases(self._group, own, now)
+        self._pulled_until_ms = now.to_monotonic(handover.pulled_until_ms)
         timeout_ms = self._queue.policy.ack_timeout_ms
         self._pulled_wait_ms = MAX_EXTEND_MS if self._is_split() else timeout_ms
 
@@ -334,7 +332,7 @@ class Grace:
                 if lease.deadline_ms <= now_ms:
                     lease = lease._replace(deadline_ms=now_ms + self._queue.policy.ack_timeout_ms)
                 self._track(member)
-                self._queue.resume(start, stop, lease, lambda _held: True)
+                self._group.leases.resume(start, stop, lease, lambda _held: True)
                 self._group.resumed(member)
                 return True
         return False

@@ -7,8 +7,9 @@ limits and show as running. A lease ends at its own deadline, unless a receipt h
 
 from collections.abc import Iterable
 from operator import attrgetter
-from typing import final
+from typing import Protocol, final
 
+from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.members import ENDLESS_MS, INHERITED
 from chronosdb.node.partition.stored.records import PulledLease, Run
 from chronosdb.sched import GroupQueue, Instant, Lease, RunSet
@@ -17,28 +18,37 @@ from chronosdb.sched.runs import RunMap
 from chronosdb.wire.limits import MAX_EXTEND_MS
 
 
+class _Group(Protocol):
+    """What `InheritedLeases` uses of its `Group`."""
+
+    queue: GroupQueue
+
+    @property
+    def leases(self) -> GroupQueue | Borrowed: ...
+
+
 @final
 class InheritedLeases:
     """The inherited leases of one group. Times are on the monotonic clock."""
 
-    def __init__(self, queue: GroupQueue, leases: Iterable[PulledLease], now: Instant) -> None:
-        self._queue = queue
+    def __init__(self, group: _Group, leases: Iterable[PulledLease], now: Instant) -> None:
+        self._group = group
         self._deadlines = RunMap[int]()
         #: The deadline and the positions of each lease, the next to end last.
         self._ends: list[tuple[int, Run]] = []
         # This node's wall clock may be behind the former leader's.
-        latest_ms = now.monotonic_ms + max(MAX_EXTEND_MS, queue.policy.ack_timeout_ms)
+        latest_ms = now.monotonic_ms + max(MAX_EXTEND_MS, group.queue.policy.ack_timeout_ms)
         for one in sorted(leases, key=attrgetter("deadline_ms"), reverse=True):
             leased_ms = min(now.to_monotonic(one.leased_ms), now.monotonic_ms)
             lease = Lease(INHERITED, one.attempt, latest_ms + ENDLESS_MS, leased_ms=leased_ms)
-            queue.resume(one.start, one.stop, lease, lambda _held: False)
+            group.leases.resume(one.start, one.stop, lease, lambda _held: False)
             deadline_ms = min(now.to_monotonic(one.deadline_ms), latest_ms)
             self._deadlines.put(one.start, one.stop, deadline_ms)
             self._ends.append((deadline_ms, (one.start, one.stop)))
 
     def __bool__(self) -> bool:
         """Tell whether any lease has neither ended nor been claimed."""
-        return self._queue.in_flight(INHERITED) > 0
+        return self._group.queue.in_flight(INHERITED) > 0
 
     @property
     def next_end_ms(self) -> int:
@@ -49,7 +59,7 @@ class InheritedLeases:
         """Return the leases on the events in `[start, stop)`, with their real deadlines."""
         return [
             (first, last, lease._replace(deadline_ms=deadline_ms))
-            for *run, lease in self._queue.leases(start, stop)
+            for *run, lease in self._group.leases.leases(start, stop)
             if lease.member == INHERITED
             for first, last, deadline_ms in self._deadlines.overlaps(*run)
         ]
@@ -62,9 +72,9 @@ class InheritedLeases:
         ended = RunSet()
         while self._ends and self.next_end_ms <= now.monotonic_ms:
             for start, stop, lease in self.within(*self._ends.pop()[1]):
-                if self._queue.is_open(start, stop):
+                if self._group.leases.is_open(start, stop):
                     ended.add(start, stop)
-                self._queue.requeue(
+                self._group.leases.requeue(
                     start, stop, INHERITED, lease.attempt, now_ms=now.wall_ms, counts_attempt=False
                 )
         return ended
