@@ -42,7 +42,7 @@ class Replication(Protocol):
 
     #: The LSN below which all records are committed. It never falls.
     high_watermark: int
-    #: Whether that quorum is fewer disks than `min_insync`. Publishes then wait for all replicas.
+    #: Whether that quorum is fewer disks than `min_insync`. New events then wait for all replicas.
     is_quorum_short: bool
 
     @property

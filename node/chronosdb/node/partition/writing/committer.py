@@ -54,6 +54,7 @@ from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
 from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, Staging
 from chronosdb.node.partition.writing.stamper import Stamper
+from chronosdb.node.partition.writing.transactions import CommitProposal, ReceiveProposal
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.concurrency.locks import LogLock
@@ -226,7 +227,7 @@ class Committer:
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
         )
         self._cycle = Cycle(env.clock.now_s)
-        #: Committed publishes with acks=all, each with the LSN that all in-sync replicas need.
+        #: Committed proposals that wait for all in-sync replicas, each with the LSN that they need.
         self._deferred: deque[tuple[int, Proposal]] = deque()
         self._answers = Answers()
         #: While STORING and REPLICATING: the group, and its records once they are in the log.
@@ -399,7 +400,7 @@ class Committer:
             finally:
                 self._cycle.phase = CLOSED
                 self._loop.writers.cancel(self._turn)
-            # After a clean stop, only committed publishes with acks=all can still be waiting.
+            # After a clean stop, only those that need all in-sync replicas can still be waiting.
             self._close(self._refusal or Timeout("the node is shutting down; try again"))
             nursery.cancel_scope.cancel()
         if self._refusal is not None:
@@ -798,7 +799,10 @@ class Committer:
             if Acks.ALL in map(acks_of, proposals):
                 # Duplicates wait too: the original may not be on all in-sync replicas yet.
                 end_lsn = self._log.end_lsn
-                self._deferred += [(end_lsn, p) for p in proposals if acks_of(p) == Acks.ALL]
+                for proposal in (one for one in proposals if acks_of(one) == Acks.ALL):
+                    self._deferred.append((end_lsn, proposal))
+                    if isinstance(proposal, CommitProposal):  # Its leases must not run out.
+                        proposal.settle_inputs()
                 self.replicated()
                 proposals = [proposal for proposal in proposals if acks_of(proposal) != Acks.ALL]
         self._answers.commit(proposals)
@@ -873,5 +877,7 @@ class Committer:
 
 def _raised_acks_of(proposal: Proposal) -> Acks:
     """Return what a proposal waits for while a quorum is fewer disks than `min_insync`."""
-    is_raised = proposal.acks == Acks.QUORUM and isinstance(proposal, PublishProposal)
-    return Acks.ALL if is_raised else proposal.acks
+    stores_events = isinstance(proposal, PublishProposal | ReceiveProposal) or (
+        isinstance(proposal, CommitProposal) and proposal.has_effects
+    )
+    return Acks.ALL if stores_events and proposal.acks == Acks.QUORUM else proposal.acks

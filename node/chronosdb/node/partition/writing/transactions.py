@@ -146,7 +146,9 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         self._reads: Reads = {}
         # Without effects this is just an ack. A full disk must accept it, because acks let space be
         # freed.
-        self.sheddable = bool(transaction.effects)
+        self.has_effects = bool(transaction.effects)
+        self.sheddable = self.has_effects
+        self._unsettled = transaction.inputs
         self.has_inputs = transaction.inputs is not None
         notes = transaction.inputs.notes if transaction.inputs else ()
         effects = {} if isinstance(transaction.effects, ChronosError) else transaction.effects
@@ -191,12 +193,16 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         self._result = CommitResult(committed_ms, duplicate=False)
         return records.atomic([*parts, staging.store_result(request_id, committed_ms)])
 
-    @override
-    def committed(self) -> None:
-        inputs = self._transaction.inputs
+    def settle_inputs(self) -> None:
+        """End the inputs' leases once the record is committed. The response may come later."""
+        inputs, self._unsettled = self._unsettled, None
         result = self._result
         if inputs is not None and isinstance(result, CommitResult) and not result.duplicate:
             inputs.settled()
+
+    @override
+    def committed(self) -> None:
+        self.settle_inputs()
         super().committed()
 
 
