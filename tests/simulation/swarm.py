@@ -227,6 +227,8 @@ def _long(seed: int, nodes: int) -> Swarm:
         together = Random(f"{seed} cluster")
         settings |= _cluster_settings(together) | {"auto_rebalance": seed % 5 < 2}
         topic |= _replication(together, nodes)
+        if nodes >= 3 and Random(f"{seed} disks").random() < 0.1:
+            topic["min_insync"] = 3
         operated_s = together.choice((0.0, 0.0, 2.0, 6.0))
         hasty = Random(f"{seed} haste").choice((0.0, 0.0, 0.3))
     return Swarm(
