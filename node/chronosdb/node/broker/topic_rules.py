@@ -29,8 +29,8 @@ _CURSOR_BYTES: Final = 8 * 1024
 def check_topic(command: CreateTopic, defaults: PartitionDefaults) -> None:
     """Raise InvalidArgument for a bad topic name or setting, whether standalone or clustered."""
     _check_name(command.name)
-    if problem := settings_problem(command.settings, TOPIC_SETTINGS):
-        raise InvalidArgument(problem)
+    if FOLLOWS_SETTING in command.settings:  # The metadata would take it, but users may not set it.
+        check_bounds(command.settings)
     check_settings(command.name, command.settings, defaults)
 
 
