@@ -24,15 +24,9 @@ CONSUMERS: Final = ("python", "typescript", "celery", "django", "webhook", "kafk
 #: The consumers whose topics have their names. The frameworks create their own.
 _OWN_TOPICS: Final = ("python", "typescript", "webhook", "kafka")
 _HERE: Final = Path(__file__).parent
-#: What docs/production.md recommends, besides TLS, authentication and `bootstrap`, and the
-#: optional asynchronous fsync.
+#: What a production site may choose, besides TLS, authentication and `bootstrap`.
 _NODE_ADVICE: Final = ("--async-fsync",)
-_TOPIC_ADVICE: Final = {
-    "retention": "30d",
-    "max_attempts": 20,
-    "backoff_max_ms": "1h",
-    "protected": "true",
-}
+_TOPIC_ADVICE: Final = {"retention": "30d", "protected": "true"}
 
 
 class _Nodes(Cluster):
@@ -124,7 +118,7 @@ class Site:
 
 @asynccontextmanager
 async def running_site(folder: Path, *, is_recommended: bool) -> AsyncIterator[Site]:
-    """Start everything, with the defaults or with the settings of the production checklist."""
+    """Start everything, with the defaults or with the choices of a production site."""
     await trio.Path(folder).mkdir(parents=True)
     (folder / "starts").touch()
     package = await build(folder / "built") / "src/index.js"

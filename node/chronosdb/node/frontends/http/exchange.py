@@ -27,9 +27,9 @@ STATUS_LINES: Final = {status: b"HTTP/1.1 %d %s" % (status, why) for status, why
 #: Responses with these statuses have neither a body nor a length.
 WITHOUT_BODY: Final = frozenset({204, 304})
 _FIRST_COUNTS: Final = frozenset({b"content-type", b"content-encoding", b"content-length"})
-#: The preference `wait` of RFC 7240, section 4.3.
 #: The longest wait for a start, which is the limit for any request's processing.
 _WAIT_MAX_S: Final = 30.0
+#: The preference `wait` of RFC 7240, section 4.3.
 _PREFERRED_WAIT: Final = re.compile(rb'(?i)(?:^|,)\s*wait\s*=\s*"?([0-9]+)"?\s*(?:[;,]|$)')
 
 #: Header values by lowercase name.
