@@ -311,6 +311,7 @@ def test_dead_letters_say_why_they_were_rejected(server, name, tmp_path):
     with judging(server, name, tmp_path, **settings) as judge, judge.site.worker("threads"):
         labels = [judge.send("late", way) for way in ("raised", "rejected", "unregistered")]
         judge.check()
+        until(lambda: len(list(judge.db.dlq.list(judge.topic))) == 3)  # They follow the reports.
         reasons = {one.message_id: one.reason for one in judge.db.dlq.list(judge.topic)}
     assert [reasons[one].removeprefix("the consumer rejected the message: ") for one in labels] == [
         "KeyError",
