@@ -570,7 +570,7 @@ class Config:
     replication: int = setting(
         "0",
         INTEGER,
-        "Default number of replicas per partition for new topics. 0: one per machine, up to 3.",
+        "Replicas for topics without a number of their own. 0: one per machine, up to 3.",
         high="7",
     )
     voters: int = setting(
