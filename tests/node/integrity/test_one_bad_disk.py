@@ -5,9 +5,10 @@ import errno
 import pytest
 import trio
 
+from chronosdb.node.controller.topic_updates import update_topic
 from chronosdb.node.integrity import quarantine
 from chronosdb.node.integrity.republish import Republisher
-from chronosdb.raft import DeleteTopic, MetadataFailedError, Move, PlanMoves, SetReplication
+from chronosdb.raft import DeleteTopic, MetadataFailedError, Move, PlanMoves
 from chronosdb.wal import Log, LogOptions
 from tests.node.integrity.support import PATIENT, kill, publish, roles, start, stored
 from tests.support.data_loss import FileCopy, Snapshot, truncate_journal, truncate_logs
@@ -236,7 +237,7 @@ async def test_a_running_node_stops_rather_than_mix_two_metadata_histories(c):
 async def reassign_away(c, node, via):
     """Remove the replica of topic t from a node that is down or isolated."""
     target = tuple(name for name in c.nodes if name != node.name)
-    await via.mode.metadata.submit(SetReplication("t", 2))
+    await update_topic(via.mode.metadata, "t", {"replication": 2})
     await via.mode.metadata.submit(PlanMoves((Move("t", 0, target),)))
     with trio.fail_after(30):
         while node.name in via.view.topics["t"].replicas[0]:
