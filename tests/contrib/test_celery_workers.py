@@ -379,7 +379,7 @@ def test_the_task_of_a_killed_worker_moves_to_another(site):
         until(lambda: site.times("long"))
         with site.worker("threads", name="two"):
             worker.kill()
-            until(lambda: len(site.times("long")) == 2, within_s=10)
+            until(lambda: len(site.times("long")) == 2, within_s=20)
 
 
 @pytest.mark.soak

@@ -98,3 +98,14 @@ async def test_a_job_stays_if_its_start_may_be_unread(clock):
         await publish(db, "b")  # This makes the node write to the worker.
         async with join(db) as other:
             assert "a" not in await received(other, RECONNECT_S - 1)
+
+
+async def test_an_event_that_kills_its_workers_becomes_a_dead_letter(clock):
+    async with standalone(clock, "a", max_attempts=1) as (node, db):
+        for _ in range(3):
+            async with (line := Line(node)).consume(slots=1) as killed:
+                await start(killed)
+                line.block()
+                await line.reset()
+                await trio.sleep(RECONNECT_S + 1)
+        assert [letter.message_id async for letter in db.dlq.list("t")] == ["a"]
