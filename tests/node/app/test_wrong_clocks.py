@@ -484,7 +484,7 @@ async def test_a_step_of_the_clock_neither_ends_nor_lengthens_a_lease(clock, mod
             began_s = trio.current_time()
             for step_ms in steps_ms:
                 await trio.sleep(2)
-                node.wall.offset_ms += step_ms
+                node.step_clock(step_ms)
             again = await receive(events, 60)
             assert again.attempt == 2
             assert 19 < trio.current_time() - began_s < 25
