@@ -1,5 +1,7 @@
 """A renamed task runs the jobs of its former names, and jobs without a task do not go unnoticed."""
 
+from itertools import pairwise
+
 import pytest
 import trio
 
@@ -43,14 +45,75 @@ async def test_the_hook_is_called_for_a_job_of_a_former_name(db):
     assert failed == ["bad"]
 
 
-async def test_the_schedule_moves_to_the_new_name(db):
-    async with release("remind", cron="0 3 * * *")[0].running(db):
-        pass
-    async with release("notify", cron="0 3 * * *", former_names=["remind"])[0].running(db):
-        await trio.sleep(60)
-    assert (await db.schedules.get("app.notify")).topic == "app.notify"
-    with pytest.raises(NotFound):
-        await db.schedules.get("app.remind")
+@pytest.mark.parametrize("overlap_s", [0, 150])
+@pytest.mark.parametrize("start_s", [1, 39, 57])
+async def test_the_schedule_moves_and_sends_each_run_once(db, start_s, overlap_s):
+    old, _ = release("remind", cron="* * * * *")
+    new, _ = release("notify", cron="* * * * *", former_names=["remind"])
+
+    async def run_old():
+        async with old.running(db):
+            await trio.sleep(60 + start_s + overlap_s)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run_old)
+        await trio.sleep(60 + start_s)
+        async with new.running(db):
+            await trio.sleep(overlap_s + 180)
+    runs = [
+        one.schedule_ts
+        for name in ("remind", "notify")
+        async for one in db.replay(f"app.{name}", by="fired")
+    ]
+    assert {later - run for run, later in pairwise(runs)} == {60_000}
+    assert [one.name async for one in db.schedules.list()] == ["app.notify"]
+
+
+async def test_a_paused_schedule_stays_paused_under_its_new_name_and_rule(db):
+    async with release("remind", cron="* * * * *")[0].running(db):
+        await db.schedules.pause("app.remind")
+    for cron in ("* * * * *", "*/2 * * * *"):
+        async with release("notify", cron=cron, former_names=["remind"])[0].running(db):
+            await trio.sleep(130)
+    assert [(one.name, one.paused) async for one in db.schedules.list()] == [("app.notify", True)]
+    assert not [one async for one in db.replay("app.notify")]
+
+
+@pytest.fixture
+async def renamed(db):
+    """A renamed task. Under its old name, the job "due" has run, and "later" waits."""
+    old, task = release("remind")
+    async with old.running(db):
+        await (await task.using(message_id="due").send("ann")).result()
+        await task.using(message_id="later", after="1h").send("bob")
+    new, task = release("notify", former_names=["remind"])
+    async with new.running(db):
+        yield task
+
+
+async def test_a_job_of_a_former_name_is_found_and_cancelled_by_its_id(renamed):
+    assert await renamed.job("due").result() == "remind ann"
+    assert await renamed.job("later").cancel()
+    with pytest.raises(NotFound, match="has no job"):
+        await renamed.job("other").status()
+
+
+async def test_a_send_repeats_no_job_of_a_former_name(renamed):
+    job = await renamed.using(message_id="due").send("ann")
+    assert (job.duplicate, await job.result()) == (True, "remind ann")
+
+
+async def test_a_send_replaces_a_job_of_a_former_name(renamed):
+    await (first := renamed.job("later")).status()
+    job = await renamed.using(message_id="later", replace=True).send("eve")
+    assert await job.result() == "notify eve"
+    assert (await first.status()).state == "cancelled"
+
+
+async def test_an_id_moves_to_the_new_name_once_its_job_has_ended(renamed):
+    job = await renamed.using(message_id="due", replace=True).send("eve")
+    assert job.topic == "app.notify"
+    assert await renamed.job("due").result() == "notify eve"
 
 
 @pytest.mark.parametrize(("after", "is_named"), [(None, True), ("30d", True), ("never", False)])

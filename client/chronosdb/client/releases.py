@@ -63,9 +63,10 @@ class Releases:
         self._is_managed = is_managed
         self._only_announced = only_announced
         self._started_ms: int | None = None
-        #: When all schedules were last listed, and the names that were declared then.
+        #: When all schedules were last listed.
         self._listed_ms = 0
-        self._listed_for: set[str] = set()
+        #: The schedules that living releases declared at the last step.
+        self.declared: set[str] = set()
         self._stepped_ms: int | None = None
         self._passive_until_ms = 0
 
@@ -86,10 +87,10 @@ class Releases:
         if now_ms < self._passive_until_ms:
             return []
         deciding = {name: release.id for release in sorted(releases) for name in release.names}
-        if self._listed_for - deciding.keys() or now_ms >= self._listed_ms + _LISTING_MS:
+        if self.declared - deciding.keys() or now_ms >= self._listed_ms + _LISTING_MS:
             await self._delete_undeclared(db)
             self._listed_ms = now_ms
-        self._listed_for = set(deciding)
+        self.declared = set(deciding)
         return [name for name in self._names if deciding[name] == self._id]
 
     def step_sync(self, db: SyncClient) -> list[str]:

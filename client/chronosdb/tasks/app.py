@@ -88,29 +88,25 @@ class Tasks:
         if not callable(function):
             raise TypeError(f"options need their names, as in task(name={function!r})")
         name = options.get("name") or getattr(function, "__name__", "")
-        former = options.get("former_names", ())
-        former = [former] if isinstance(former, str) else list(dict.fromkeys(former))
-        topic = self._free_topic(name, "give the task another with name=")
-        if name in former:
-            raise InvalidArgument(f"{name} is the task's name: delete it from former_names")
-        former_topics = [self._free_topic(one, "delete it from former_names") for one in former]
+        declaration = Declaration.of(self.name, name, options)
+        self._check_free(declaration, "give the task another with name=")
+        for former in declaration.former:
+            self._check_free(former, "delete it from former_names", declaration.topic)
         if self._workers:
             raise RuntimeError(f"{name} would not run: import all tasks before the worker starts")
-        task: Task[..., Any] = Task(function, self._links, Declaration.of(topic, name, options))
+        task: Task[..., Any] = Task(function, self._links, declaration)
         if options.get("cron") and task.signature.required:
             raise TypeError(f"a cron job has no arguments: give those of {name} defaults")
-        # This checks the handler's options.
-        _add_handlers(Worker(concurrency=1), task, task.declaration)
+        _add_handlers(Worker(concurrency=1), task, declaration)  # This checks the options.
         self._tasks[name] = task
-        for one in (task.declaration, *map(task.declaration.as_former, former_topics, former)):
+        for one in (declaration, *declaration.former):
             self._topics[one.topic] = task, one
         return task
 
-    def _free_topic(self, name: str, remedy: str) -> str:
-        topic = check_name("topic", f"{self.name}.{name}")
-        if not name or topic in self._topics or topic.endswith(SUFFIX):
+    def _check_free(self, declaration: Declaration, remedy: str, *taken: str) -> None:
+        topic, name = declaration.topic, declaration.meta["task"]
+        if not name or topic in self._topics or topic in taken or topic.endswith(SUFFIX):
             raise InvalidArgument(f"the name {name!r} is taken: {remedy}")
-        return topic
 
     @property
     def db(self) -> Client:

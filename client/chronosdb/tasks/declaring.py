@@ -1,14 +1,15 @@
 """Brings the nodes in line with an application's tasks.
 
 The code owns the retry settings of a task's topic, its group's `handler_rate` and its schedule. An
-operator's settings belong to the group, where they take precedence. Only `recurring` deletes
-anything.
+operator's settings belong to the group, where they take precedence. Nothing is deleted here, except
+the schedule of a former name.
 """
 
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
+from math import inf
 from typing import Final
 
 from chronosdb.client import (
@@ -34,6 +35,8 @@ from chronosdb.wire.zones import zone_name
 _RETENTION: Final = "7d"
 #: The settings that a dead-letter topic takes from its topic, so that handled letters go too.
 _KEEPING: Final = ("retention_ms", "dedup_window_ms")
+#: A schedule does not move to a new name this shortly before a run, which both might send.
+_MOVE_MS: Final = 800
 
 
 async def create_topic(db: Client, task: Declaration) -> TopicInfo:
@@ -80,7 +83,8 @@ async def declare(
                 await db.create_topic(letters, topic.partitions, exist_ok=True, **kept)  # type: ignore[arg-type]
 
     await each(declare_task, list(tasks.values()))
-    timed = {topic for topic, task in tasks.items() if task.options.get("cron")}
+    with_cron = [task for task in tasks.values() if task.options.get("cron")]
+    timed = {one.topic for task in with_cron for one in (task, *task.former)}
     untimed = [name for name in topics if name.startswith(f"{app}.") and name not in timed]
     await each(partial(_warn_of_schedule, db, app), untimed if served else [])
     return topics.keys()
@@ -140,11 +144,37 @@ async def _apply_policy(db: Client, task: Declaration, topic: TopicInfo) -> None
             await db.update_group(name, JOB_GROUP, reset=["handler_rate"])
 
 
-async def apply_schedule(db: Client, task: Declaration) -> None:
-    """Store the schedule of a task with `cron`, unless the stored one has what the task names."""
+async def apply_schedule(
+    db: Client, task: Declaration, declared: Collection[str] | None = None
+) -> None:
+    """Store the schedule of a task with `cron`, and let it replace that of a former name.
+
+    The two must not both send a run. So the former one serves while running workers would restore
+    it. `declared` has their schedules, if those are known.
+    """
+    stored = await _schedule(db, task.topic)
+    formers = [one for former in task.former if (one := await _schedule(db, former.topic))]
+    ended = [one for one in formers if declared is not None and one.name not in declared]
+    if stored is None and formers:
+        soon_ms = db._seams.now_ms() + _MOVE_MS  # noqa: SLF001 - not public
+        if ended != formers or any((one.next_ts or inf) < soon_ms for one in formers):
+            return
+    is_paused = stored is None and any(one.paused for one in formers)
+    await _put_schedule(db, task, stored, is_paused=is_paused)
+    if is_paused:
+        await db.schedules.pause(task.topic)  # Only this pause outlasts an edit.
+    for one in ended:
+        with suppress(NotFound):
+            await db.schedules.delete(one.name, warn=False)
+            log.info("schedule %s is now %s", one.name, task.topic)
+
+
+async def _put_schedule(
+    db: Client, task: Declaration, stored: Schedule | None, *, is_paused: bool
+) -> None:
+    """Store a task's schedule, unless the stored one has what the task names."""
     name = task.topic
     cron = str(task.options["cron"])
-    stored = await _schedule(db, name)
     zone = zone_name(task.options.get("tz", "UTC"))
     catch_up = task.options.get("catch_up", CATCH_UP)
     policy = catch_up_of(catch_up)
@@ -160,7 +190,14 @@ async def apply_schedule(db: Client, task: Declaration) -> None:
     command += ["--catch-up", policy if isinstance(policy, str) else f"{policy}ms"]
     with _needs_administer(f"read or change the schedule of {name}", command, {}):
         await db.schedules.put(
-            name, name, json={}, cron=cron, tz=zone, catch_up=catch_up, meta=task.meta
+            name,
+            name,
+            json={},
+            cron=cron,
+            tz=zone,
+            catch_up=catch_up,
+            meta=task.meta,
+            paused=is_paused or None,
         )
 
 

@@ -1,5 +1,6 @@
 """The handle of one job: its status, its result and its cancellation."""
 
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
@@ -62,6 +63,8 @@ class Job[R_co]:
     _place: tuple[int, int] | None = field(default=None, repr=False)
     #: Finds that place for a job from a transaction or the outbox.
     _arrival: Arrival | None = field(default=None, repr=False)
+    #: The topics of the task's former names, in which to look for an id that `topic` lacks.
+    _former: tuple[str, ...] = field(default=(), repr=False)
 
     async def status(self) -> Status[R_co]:
         """Return the job's present status. Raises NotFound if it is unknown, or was erased."""
@@ -101,9 +104,12 @@ class Job[R_co]:
         if self._place is None and self._arrival is not None:
             self._place = await self._arrival.place(link, self.topic, self.id, self.key)
         elif self._place is None:
-            event = await link.db.get(self.topic, self.id, key=self.key)
-            if event is not None and self._place is None:  # A concurrent call may have been faster.
-                self._place = event.partition, event.offset
+            for topic in (self.topic, *self._former):
+                with suppress(NotFound) if self._former else nullcontext():
+                    if (event := await link.db.get(topic, self.id, key=self.key)) is not None:
+                        if self._place is None:  # A concurrent call may have been faster.
+                            self.topic, self._place = topic, (event.partition, event.offset)
+                        break
         return self._place is not None
 
     async def _status(self, link: Link) -> Status[R_co]:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict
 
 from chronosdb.client import InvalidArgument, check_timing
-from chronosdb.common.arguments import check_count, span_ms
+from chronosdb.common.arguments import check_count, check_name, span_ms
 from chronosdb.common.controls import check_control
 from chronosdb.wire.choices import IfPending, Mode, Until
 from chronosdb.wire.event import Duration, Key, Meta, Time
@@ -78,9 +78,11 @@ class Declaration:
     #: The topic's settings that belong to the code.
     policy: dict[str, int]
     options: TaskOptions
+    #: What its former names need.
+    former: tuple[Declaration, ...] = ()
 
     @classmethod
-    def of(cls, topic: str, name: str, options: TaskOptions) -> Declaration:
+    def of(cls, app: str, name: str, options: TaskOptions) -> Declaration:
         """Validate the options that a handler does not take."""
         first_ms = span_ms("backoff", options.get("backoff", 1), _MAX_BACKOFF_MS)
         longest = options.get("max_backoff", max(first_ms, _HOUR_MS) / 1000)
@@ -98,11 +100,17 @@ class Declaration:
             check_timing(cron=options["cron"], tz=options.get("tz", "UTC"), catch_up=catch_up)
         elif "cron" not in options and (idle := sorted(options.keys() & {"tz", "catch_up"})):
             raise InvalidArgument(f"{idle[0]} of {name} has no effect without cron")
-        return cls(topic, {"task": name}, policy, options)
+        # A former name's group keeps its mode, and its schedule moves to the present name.
+        kept = options.copy()
+        kept.pop("mode", None)
+        kept.pop("cron", None)
+        names = options.get("former_names", ())
+        former = tuple(
+            cls(_topic(app, one), {"task": one}, policy, kept)
+            for one in dict.fromkeys([names] if isinstance(names, str) else names)
+        )
+        return cls(_topic(app, name), {"task": name}, policy, options, former)
 
-    def as_former(self, topic: str, name: str) -> Declaration:
-        """Return what a former name needs. Its group keeps its mode, and it has no schedule."""
-        options = self.options.copy()
-        options.pop("mode", None)
-        options.pop("cron", None)
-        return Declaration(topic, {"task": name}, self.policy, options)
+
+def _topic(app: str, name: str) -> str:
+    return check_name("topic", f"{app}.{name}")

@@ -32,10 +32,12 @@ class Recurrence:
         self._db = db
         self._topic = f"{app}.__releases__"
         self._timed = {name: one for name, one in served.items() if one.options.get("cron")}
+        moving = {former.topic for one in self._timed.values() for former in one.former}
+        managed = served.keys() - moving
         self._releases = Releases(
             self._topic,
             {name: _definition(one) for name, one in self._timed.items()},
-            lambda schedule: schedule.name in served and schedule.topic == schedule.name,
+            lambda schedule: schedule.name in managed and schedule.topic == schedule.name,
             only_announced=True,
         )
         self._has_failed = False
@@ -65,7 +67,7 @@ class Recurrence:
         try:
             deciding = await self._releases.step(self._db)
             for name in deciding:
-                await apply_schedule(self._db, self._timed[name])
+                await apply_schedule(self._db, self._timed[name], self._releases.declared)
         except Exception as error:  # noqa: BLE001 - jobs must go on, and so must the renewals
             # A worker may have only the grant `consume`. It then cannot create the topic either.
             is_denied = deciding is None and isinstance(error, AuthError | NotFound)

@@ -23,6 +23,7 @@ from chronosdb.tasks.options import Declaration, SendOptions, check_names
 from chronosdb.tasks.signature import Signature
 from chronosdb.wire.effects import SEND_BYTES
 from chronosdb.wire.event import Key
+from chronosdb.wire.statuses import has_ended
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -131,7 +132,9 @@ class Sender[**P, R]:
 
     async def _send(self, payload: bytes, link: Link) -> Job[R]:
         options = self._arguments
-        if options.get("message_id") is not None:
+        if (name := options.get("message_id")) is not None:
+            if self.declaration.former and (former := await self._holder_of(name, link)):
+                return await former._send(payload, link)  # noqa: SLF001 - of this class
             options = options | {"until": JobSend(options.get("until"))}
 
         def publish(body: bytes) -> Awaitable[PublishResult]:
@@ -156,6 +159,23 @@ class Sender[**P, R]:
         return Job(
             self._links, self.signature, *named, sent.duplicate, (sent.partition, sent.offset)
         )
+
+    def _newest(self, name: str, key: Key | None) -> Job[R]:
+        former = tuple(one.topic for one in self.declaration.former)
+        return Job(self._links, self.signature, self.topic, name, key, _former=former)
+
+    async def _holder_of(self, name: str, link: Link) -> Sender[P, R] | None:
+        """Return the sender of a former name, if this send must repeat or replace a job of that."""
+        job = self._newest(name, self._options.get("key"))
+        try:
+            state = (await job._status(link)).state  # noqa: SLF001 - on this link
+        except NotFound:
+            return None
+        is_held = not has_ended(state) or (state == "succeeded" and not self._reuses)
+        for former in self.declaration.former:
+            if is_held and former.topic == job.topic:
+                return Sender(self._links, former, self.signature, self._options)
+        return None
 
     async def _stored_spelling(self, payload: bytes, link: Link) -> bytes | None:
         """Return the payload of the job that has the id, if it spells the same call differently."""
@@ -191,7 +211,7 @@ class Task(Sender[P, R], Generic[P, R, C]):
 
         Pass its `key` too, if it has one.
         """
-        return Job(self._links, self.signature, self.topic, message_id, key)
+        return self._newest(message_id, key)
 
     def on_failure(self, function: Callable[P, H]) -> Callable[P, H]:
         """Register a function to be called, at least once, with the arguments of each dead letter."""
