@@ -1276,6 +1276,12 @@ def test_an_erasure_removes_the_results_of_its_key(jobs, bare, db, options, name
         assert bare.backend.get_result(kept.id).kwargs == {"tenant": 8}
 
 
+@pytest.mark.usefixtures("jobs")
+def test_an_erasure_fails_if_tasks_have_no_keys(bare):
+    with bare.configured(), pytest.raises(ImproperlyConfigured, match="the option 'key'"):
+        bare.backend.erase(7)
+
+
 def test_an_erasure_reaches_a_waiting_task_of_any_queue(jobs, bare):
     with bare.configured(key=KEY):
         result = jobs.echo.using(queue_name="mail: é", priority=1).enqueue(tenant=7)

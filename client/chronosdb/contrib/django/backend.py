@@ -201,7 +201,11 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
 
     def erase(self, key: object) -> None:
         """Erase the tasks, dead letters and results of a key that the option `key` has returned."""
-        self.topics.erase(str(key))
+        self.topics.erase(str(key))  # Earlier settings may have had the option.
+        if self.config.key is None:
+            raise ImproperlyConfigured(
+                f"tasks without a key cannot be erased: give TASKS[{self.alias!r}] the option 'key'"
+            )
 
     def _from_node(self, result_id: str) -> Any:
         """Return a task's result from the cluster, or None if the cluster does not know the task.
