@@ -108,8 +108,8 @@ def _faults(
 def _topic_problem(topic: str, kind: ProblemKind, partitions: Sequence[int]) -> m.Problem:
     if kind is ProblemKind.SINGLE_REPLICA:
         return kind.problem(
-            f"topic {topic} has a single replica, so one failed disk loses events; add replicas"
-            f" with `chronos cluster set-replication {topic} COPIES`",
+            f"topic {topic} has a single replica, so one failed disk loses events; unless it is"
+            f" about to follow a cluster that has just grown, add replicas with `chronos cluster set-replication {topic} COPIES`",
             topic=topic,
         )
     fault = {

@@ -82,8 +82,9 @@ def _unserved(topic: str, group: str) -> Problem:
     names = shlex.join([topic, group])
     return ProblemKind.GROUP_UNSERVED.problem(
         f"due events of topic {topic} wait, and group {group} has no worker; start one, and see"
-        " the workers' logs for a renamed task or a suspended handler; if the events may wait, run"
-        f" `chronos group pause {names}`, or if nobody needs them, `chronos group delete {names}`",
+        " the workers' logs for a renamed task or a suspended handler; if the events may wait until"
+        f" you resume the group, run `chronos group pause {names}`; run `chronos group delete"
+        f" {names}` only if no worker will return, because one would repeat all stored events",
         topic=topic,
         group=group,
     )
