@@ -91,6 +91,8 @@ def generate(kind, seed):
     program.groups = _groups(rng, program, kind)
     steps = _Steps(rng, program, kind)
     (steps.write_crowd if is_crowd else steps.write)()
+    if any(job.then == "crash" for job in steps.jobs):  # By default, it would go on for hours.
+        program.settings["max_attempts"] = 5
     if kind == "cluster" and seed % 2 == 0:  # To its peers, such a machine looks the same.
         program.steps = [
             ("cut_off", *one[1:]) if one[0] == "freeze" else one for one in program.steps

@@ -161,6 +161,10 @@ class Program:
         return len(self.machines) > 1
 
     @property
+    def max_attempts(self):
+        return self.settings.get("max_attempts", 20)
+
+    @property
     def ack_timeout_s(self):
         return self.settings.get("ack_timeout_ms", 30_000) / 1000
 

@@ -765,7 +765,7 @@ def test_only_a_django_task_of_a_failed_batch_has_an_unknown_id(named, acked_s, 
     assert ("repeats_have_reasons" in broken(program, history)) == is_broken
 
 
-@pytest.mark.parametrize(("failures", "is_broken"), [(5, False), (4, True)])
+@pytest.mark.parametrize(("failures", "is_broken"), [(20, False), (19, True)])
 def test_the_failures_of_celerys_copy_can_make_a_dead_letter(failures, is_broken):
     starts = [(A, at_s) for at_s in range(1 + failures)]
     revoke = Change("revoke", A, 0)

@@ -48,7 +48,7 @@ def attempts_are_fair(view):
                 continue
             calls = [one for one in view.calls_with_copies if one.job == job]
             failures = sum(one.has_failed or view.may_have_lost_lease(one) for one in calls)
-            if not (job.then == "reject" and calls) and failures < 5:
+            if not (job.then == "reject" and calls) and failures < view.program.max_attempts:
                 yield f"{job.name} is a dead letter after {failures} failed calls"
 
 
