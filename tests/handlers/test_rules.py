@@ -602,7 +602,7 @@ def test_a_split_holds_events_only_in_its_last_phases_and_briefly(start_s, steps
 
 
 @pytest.mark.parametrize(
-    ("killed_s", "start_s", "is_broken"), [(0.9, 7, False), (0.9, 10, True), (-0.7, 7, True)]
+    ("killed_s", "start_s", "is_broken"), [(0.9, 7, False), (0.9, 10, True), (-10.2, 7, True)]
 )
 def test_a_split_waits_for_a_worker_that_has_just_died(killed_s, start_s, is_broken):
     program, history = case([(A, start_s, 1)], workers=2, **split(1, 1.1))
@@ -629,6 +629,20 @@ def test_a_frozen_worker_keeps_few_events_and_not_for_ever(kept, thaw_s, rules):
     history.lives[0].stalls.append((0.01, thaw_s))
     history.end_s = thaw_s + 10
     assert broken(program, history) - {"no_overtaking"} == rules
+
+
+@pytest.mark.parametrize(
+    ("kept", "start_s", "is_logged", "is_broken"),
+    [(1, 10, True, False), (1, 10, False, True), (1, 12, True, True), (20, 10, True, True)],
+)
+def test_a_killed_worker_keeps_only_the_few_events_that_it_has_announced(
+    kept, start_s, is_logged, is_broken
+):
+    waiting = [(job, start_s + at_s / 100, 1) for job, at_s in FLOOD[:kept]]
+    program, history = case([(replace(A, seconds=0), 0), *waiting], workers=2)
+    vars(history.lives[0]).update(left_s=0.01, was_killed=True)
+    history.reasons += [Reason(10.01, "worker_lost")] * is_logged
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
 @pytest.mark.parametrize(("thaw_s", "is_broken"), [(50, True), (70, False)])

@@ -100,7 +100,8 @@ async def test_a_job_of_a_former_name_is_found_and_cancelled_by_its_id(renamed):
 
 async def test_a_send_repeats_no_job_of_a_former_name(renamed):
     job = await renamed.using(message_id="due").send("ann")
-    assert (job.duplicate, await job.result()) == (True, "remind ann")
+    assert job.duplicate
+    assert await job.result() == "remind ann"
 
 
 async def test_a_send_replaces_a_job_of_a_former_name(renamed):

@@ -104,7 +104,8 @@ class Tasks:
         return task
 
     def _check_free(self, declaration: Declaration, remedy: str, *taken: str) -> None:
-        topic, name = declaration.topic, declaration.meta["task"]
+        topic = declaration.topic
+        name = declaration.meta["task"]
         if not name or topic in self._topics or topic in taken or topic.endswith(SUFFIX):
             raise InvalidArgument(f"the name {name!r} is taken: {remedy}")
 

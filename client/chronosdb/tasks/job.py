@@ -108,7 +108,8 @@ class Job[R_co]:
                 with suppress(NotFound) if self._former else nullcontext():
                     if (event := await link.db.get(topic, self.id, key=self.key)) is not None:
                         if self._place is None:  # A concurrent call may have been faster.
-                            self.topic, self._place = topic, (event.partition, event.offset)
+                            self.topic = topic
+                            self._place = event.partition, event.offset
                         break
         return self._place is not None
 

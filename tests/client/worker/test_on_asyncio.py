@@ -569,7 +569,8 @@ async def test_state_that_is_kept_by_the_task_goes_with_each_call(scene, how, ca
 async def test_a_def_call_is_given_up_when_its_extra_time_ends(scene, monkeypatch, caplog):
     """That time is no multiple of the timeout, and the lease ends soon after it."""
     monkeypatch.setattr("chronosdb.client.worker.handler.OVERDUE_S", TIMEOUT_S + 1)
-    started, unblock = threading.Event(), threading.Event()
+    started = threading.Event()
+    unblock = threading.Event()
 
     def handle():
         started.set()

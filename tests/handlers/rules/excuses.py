@@ -19,8 +19,9 @@ MOVE_S = 1.0
 #: A webhook calls at least this often after a timeout, and so many answers restore its concurrency.
 _PROBE_S = 30.0
 _ANSWERS = 60
-#: The node's default `reconnect_grace`.
-_RECONNECT_S = 0.5
+#: How long a killed worker keeps the jobs that it has announced, and its other events.
+RECONNECT_S = 10.0
+_BUFFERED_S = 0.5
 _MOVED_S = 1.5
 #: An isolated event runs alone for at least this long.
 _ALONE_S = 5.0
@@ -261,7 +262,7 @@ def _isolating(view, calls):
             one.start_s < at_s < one.end_s for one in crashes for at_s in one.life.evicted_s
         )
         if crashes and kills > 1 and not _is_one_too_many(view, call):
-            longest_s = max(_missed_s(view, one.life) - one.start_s for one in crashes)
+            longest_s = max(_crashed_s(view, one.life) - one.start_s for one in crashes)
             since_s = max(previous_s, _may_drain_s(calls, crashes[-1].life.left_s))
             previous_s = min(call.end_s, call.start_s + 2 * longest_s + _ALONE_S)
             yield min(since_s, call.start_s), previous_s
@@ -272,7 +273,7 @@ def _may_drain_s(calls, crash_s):
 
     It cannot be empty before the calls that it was running have ended, so until then it must work.
     """
-    return max([crash_s, *(one.end_s for one in calls if one.start_s < crash_s + _RECONNECT_S)])
+    return max([crash_s, *(one.end_s for one in calls if one.start_s < crash_s + _BUFFERED_S)])
 
 
 def _is_one_too_many(view, call):
@@ -287,7 +288,7 @@ def _is_one_too_many(view, call):
         if at_s < one.start_s + _ALONE_S and len(_crashes(view, one)) > 1
     }
     # The node chose the worker at some time after it had missed the last one that ran the job.
-    since_s = _crashes(view, call)[-1].life.left_s + _RECONNECT_S / 2
+    since_s = _crashes(view, call)[-1].life.left_s + _BUFFERED_S / 2
     count = sum(one.joined_s < at_s + MOVE_S and since_s < one.left_s for one in view.lives)
     return len(alone) >= max(1, count // 2)
 
@@ -345,7 +346,14 @@ def _isolated_since(view, time_s):
 
 
 def _missed_s(view, life):
-    """Return when the node takes a killed worker to have crashed."""
+    """Return when the node gives a killed worker up."""
+    return max(
+        _crashed_s(view, life), life.left_s + RECONNECT_S * (life.plan.kind not in OVER_HTTP)
+    )
+
+
+def _crashed_s(view, life):
+    """Return when the node takes a killed worker to have crashed, at the latest."""
     return life.left_s + (
-        view.program.ack_timeout_s if life.plan.kind in OVER_HTTP else _RECONNECT_S
+        view.program.ack_timeout_s if life.plan.kind in OVER_HTTP else _BUFFERED_S
     )

@@ -12,7 +12,7 @@ from tests.handlers.history import Judged, Life
 from tests.handlers.periods import common, overlap, union, without
 from tests.handlers.programs import TIMER_S, Job
 from tests.handlers.rules import excuses
-from tests.handlers.rules.excuses import MOVE_S
+from tests.handlers.rules.excuses import MOVE_S, RECONNECT_S
 
 #: How long later or less urgent events may pass one. I34 says "about a second".
 _OVERTAKEN_S = 2.0
@@ -90,7 +90,7 @@ def no_idle_capacity(view):
     allowed_s = MOVE_S + view.around.slack_s + 2 * view.around.transit_s
     free = [(life, *period) for life in view.lives for period in excuses.free_periods(view, life)]
     free = [(life, begin_s, end_s) for life, begin_s, end_s in free if end_s - begin_s > allowed_s]
-    kept = _KeptByFrozen(view)
+    kept = _KeptBySilent(view)
     for wait in _waits(view):
         for life, begin_s, end_s in free:
             idle = max(begin_s, wait.begin_s), min(end_s, wait.end_s)
@@ -152,8 +152,11 @@ def _keeps_moving(view, job, begin_s, end_s):
     return all(b - a < MOVE_S for a, b in pairwise([begin_s, *moves, end_s]))
 
 
-class _KeptByFrozen:
-    """A frozen worker keeps the events that it was about to start, for twice its timeout at most."""
+class _KeptBySilent:
+    """A worker keeps the events that it was about to start.
+
+    A frozen one does so for twice its timeout at most, and a killed one for the reconnect grace.
+    """
 
     def __init__(self, view):
         self._view = view
@@ -161,6 +164,8 @@ class _KeptByFrozen:
 
     def excuses(self, job, begin_s, end_s):
         for life in self._view.lives:
+            if life.was_killed and self._was_announced(job, life, end_s):
+                return True
             for stall in life.stalls:
                 own = self._jobs[life, stall]
                 called_s = self._view.history.publishes[job].called_s
@@ -182,6 +187,23 @@ class _KeptByFrozen:
                     return True
                 if self._is_sent_to_sole_member(job, stall, end_s):
                     return True
+        return False
+
+    def _was_announced(self, job, life: Life, end_s):
+        """Tell whether the node has taken a job for one of the few that a killed worker was starting."""
+        history = self._view.history
+        publish = history.publishes[job]
+        lost_s = life.left_s + RECONNECT_S
+        is_logged = any(
+            publish.message_id in line.ids or not line.is_complete
+            for line in history.reasons
+            if line.name == "worker_lost" and line.at_s > lost_s - MOVE_S
+        )
+        own = self._jobs[life, None]
+        is_kept = is_logged and publish.called_s <= life.left_s < end_s < lost_s + MOVE_S
+        if is_kept and len(own | {job}) <= self._announced(life, life.left_s):
+            own.add(job)
+            return True
         return False
 
     def _is_sent_to_sole_member(self, job, stall, end_s):
@@ -232,7 +254,7 @@ def no_overtaking(view):
     slots = sum(one.concurrency for one in view.group.consumers)
     allowed_s = _OVERTAKEN_S + view.around.slack_s
     firsts = [calls[0] for calls in view.by_job.values()]
-    kept = _KeptByFrozen(view)
+    kept = _KeptBySilent(view)
     for wait in (one for one in _waits(view) if one.end_s - one.begin_s > allowed_s):
         # A group's only worker may have had the job in its own buffer until it crashed.
         crashed = view.crashed_holders(wait.job)
@@ -289,7 +311,7 @@ def urgent_events_go_first(view):
         return
     yield _judged(view, [job for job in _jobs(view) if not program.is_less_urgent(job)])
     passing = [one for one in view.calls if program.is_less_urgent(one.job)]
-    kept = _KeptByFrozen(view)
+    kept = _KeptBySilent(view)
     for job, begin_s, end_s in (one for one in _waits(view) if not program.is_less_urgent(one.job)):
         since_s = begin_s + view.around.transit_s  # No worker can know of the job before.
         calls = [

@@ -32,3 +32,14 @@ async def problems(node):
 def leave_free(node, nbytes):
     node.disk.capacity = 1 << 40
     node.disk.capacity -= node.disk.free_bytes(DATA_DIR) - nbytes
+
+
+async def notices(db):
+    status = await db.cluster.status()
+    assert not status.problems
+    return status.notices
+
+
+async def gauges(node):
+    metrics = await node.node.service._backend.admin.overview.metrics()
+    return {one.name: value for one in metrics for labels, value in one.samples if not labels}

@@ -3,21 +3,10 @@
 import pytest
 import trio
 
-from tests.node.health.support import problems
+from tests.node.health.support import gauges, notices, problems
 from tests.node.partition.support import NODE, SHORT, days
 from tests.support.in_process import topic_broker
 from tests.support.secured import secured_broker, token_of
-
-
-async def notices(db):
-    status = await db.cluster.status()
-    assert not status.problems
-    return status.notices
-
-
-async def gauges(node):
-    metrics = await node.node.service._backend.admin.overview.metrics()
-    return {one.name: value for one in metrics for labels, value in one.samples if not labels}
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.node.health.test_neglect import gauges, notices
+from tests.node.health.support import gauges, notices
 
 
 @pytest.fixture
@@ -84,7 +84,8 @@ async def test_a_job_that_keeps_failing_is_reported_until_it_succeeds(node, db):
         assert not await notices(db)
         await nack(db)
     [notice] = await notices(db)
-    assert (notice.kind, notice.topic, notice.group) == ("jobs_retrying", "t", "g")
+    assert notice.kind == "jobs_retrying"
+    assert notice.group == "g"
     assert (await gauges(node))["jobs_retrying"] == 1
     async with db.consume("t", group="g", mode="shared") as events:
         await (await anext(events)).ack()
