@@ -20,7 +20,7 @@ from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
 from tests.handlers.rules import STARTS, judge, repeats, starts, too_lenient, topic, waiting
 from tests.handlers.steps import ALL_STEPS
 from tests.support.prometheus import needs_promtool
-from tests.support.reasons import in_files, note_clock_error, parse
+from tests.support.reasons import Reason, in_files, note_clock_error, parse
 
 A = Job("a.0", "a", 0.2)
 B = Job("a.1", "a", 0.2)
