@@ -37,7 +37,7 @@ from chronosdb.node.runtime.resources import gc_tuning, open_files
 from chronosdb.node.runtime.resources.heap_watch import HeapWatch
 from chronosdb.node.runtime.systemd import Notifier
 from chronosdb.raft import RaftError
-from chronosdb.wal import OsDisk, WalError
+from chronosdb.wal import LogClosed, OsDisk, WalError
 
 logger = logging.getLogger(__name__)
 
@@ -140,7 +140,8 @@ def _exit_code(error: Exception, worker: str) -> int:
 
 def _last_words(error: Exception, worker: str) -> Iterator[str]:
     leaves = list(leaf_exceptions(error))
-    if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in leaves):
+    # No fault of the disk or the settings makes a node use a log that it has closed.
+    if any(isinstance(one, LogClosed) or not isinstance(one, _EXPECTED_ERRORS) for one in leaves):
         yield "".join(traceback.format_exception(error)).rstrip()
         return
     for leaf in leaves:
