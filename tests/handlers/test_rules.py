@@ -602,7 +602,7 @@ def test_a_split_holds_events_only_in_its_last_phases_and_briefly(start_s, steps
 
 
 @pytest.mark.parametrize(
-    ("killed_s", "start_s", "is_broken"), [(0.9, 7, False), (0.9, 10, True), (-10.2, 7, True)]
+    ("killed_s", "start_s", "is_broken"), [(0.9, 7, False), (0.9, 12, True), (-10.2, 7, True)]
 )
 def test_a_split_waits_for_a_worker_that_has_just_died(killed_s, start_s, is_broken):
     program, history = case([(A, start_s, 1)], workers=2, **split(1, 1.1))

@@ -19,6 +19,8 @@ _IDLE_S = 59.0
 _LINGER_S = 0.25
 #: The node's default `lease_grace`.
 GRACE_S = 5.0
+#: The node's default `reconnect_grace`.
+RECONNECT_S = 10.0
 #: I33's "pause of a few seconds".
 _SPLIT_S = 5.0
 _REAL_TRANSIT_S = 1.0

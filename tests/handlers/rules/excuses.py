@@ -11,16 +11,15 @@ from math import inf
 from chronosdb.wire import partition_for
 from tests.handlers.periods import at_least, overlap, union, widened, without
 from tests.handlers.programs import OVER_HTTP, TIMER_S
-from tests.handlers.rules.conditions import GRACE_S
-from tests.handlers.rules.failovers import BACKOFF_S, TAKEOVER_S, failovers
+from tests.handlers.rules.conditions import GRACE_S, RECONNECT_S
+from tests.handlers.rules.failovers import BACKOFF_S, TAKEOVER_S, failovers, gone
 
 #: How long an event may wait in the wrong place before it moves to a free worker.
 MOVE_S = 1.0
 #: A webhook calls at least this often after a timeout, and so many answers restore its concurrency.
 _PROBE_S = 30.0
 _ANSWERS = 60
-#: How long a killed worker keeps the jobs that it has announced, and its other events.
-RECONNECT_S = 10.0
+#: How long a killed worker keeps the events that it has not announced.
 _BUFFERED_S = 0.5
 _MOVED_S = 1.5
 #: An isolated event runs alone for at least this long.
@@ -70,7 +69,7 @@ def _recoveries(view, job, start_s):
     """
     if not _is_simple(view):
         return failovers(view, job, start_s) if view.history.terms else view.around.unsettled
-    absent = [*view.stalls, *((one.left_s, one.left_s + GRACE_S) for one in view.lives)]
+    absent = [*view.stalls, *gone(view)]
     found = []
     for begin_s, end_s in [*view.around.outages, *view.around.restores]:
         until_s = end_s + BACKOFF_S + GRACE_S
@@ -164,6 +163,9 @@ def waits_for_others(view, job, until_s):
             found.append((publish.called_s, min(publish.expires_s, _cancelled_s(view, other))))
     if limit < inf:
         found += at_least(limit, [(one.start_s, _freed_s(view, one)) for one in earlier])
+    else:  # A key gets no turn while a new leader withholds one of its events.
+        for call in (one for one in earlier if one.life.was_killed and one.has_failed):
+            found += _recoveries(view, call.job, _freed_s(view, call))
     return found
 
 

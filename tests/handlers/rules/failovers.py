@@ -13,7 +13,7 @@ from chronosdb.wire import partition_for
 from tests.handlers.history import CONTROLLER
 from tests.handlers.periods import at_least, common, overlap, union, widened
 from tests.handlers.programs import OVER_HTTP
-from tests.handlers.rules.conditions import GRACE_S
+from tests.handlers.rules.conditions import GRACE_S, RECONNECT_S
 
 #: The longest time between a client's attempts to connect.
 BACKOFF_S = 2.0
@@ -142,13 +142,20 @@ def _takeovers(view, topic):
                     yield _Break(at_s, at_s, at_s + TAKEOVER_S, None)
 
 
+def gone(view):
+    """Return when a new leader would wait for each consumer that has left."""
+    return [
+        (one.left_s, one.left_s + (RECONNECT_S if one.was_killed else GRACE_S))
+        for one in view.lives
+    ]
+
+
 def _grace(view, begin_s, end_s, is_mute):
     """Return the `_Grace` that begins in a period, or None. Frozen and gone consumers are mute."""
     latest_s = end_s + GRACE_S
     deadline_s = begin_s + min(GRACE_S, view.program.ack_timeout_s)
-    gone = [(one.left_s, one.left_s + GRACE_S) for one in view.lives]
     thaws_s = [b for a, b in view.stalls if overlap([(a, b)], begin_s, end_s)]
-    thaws_s += [inf] * (is_mute or overlap(gone, begin_s, end_s))
+    thaws_s += [inf] * (is_mute or overlap(gone(view), begin_s, end_s))
     if not thaws_s:
         return None
     latest_s = min(latest_s, max(end_s, max(thaws_s) + BACKOFF_S))

@@ -12,7 +12,8 @@ from tests.handlers.history import Judged, Life
 from tests.handlers.periods import common, overlap, union, without
 from tests.handlers.programs import TIMER_S, Job
 from tests.handlers.rules import excuses
-from tests.handlers.rules.excuses import MOVE_S, RECONNECT_S
+from tests.handlers.rules.conditions import RECONNECT_S
+from tests.handlers.rules.excuses import MOVE_S
 
 #: How long later or less urgent events may pass one. I34 says "about a second".
 _OVERTAKEN_S = 2.0
@@ -198,6 +199,10 @@ class _KeptBySilent:
             publish.message_id in line.ids or not line.is_complete
             for line in history.reasons
             if line.name == "worker_lost" and line.at_s > lost_s - MOVE_S
+        )
+        around = self._view.around  # A leader that changes meanwhile logs nothing.
+        is_logged |= overlap(
+            [*around.unsettled, *around.splits, *self._view.rewinds], life.left_s, lost_s
         )
         own = self._jobs[life, None]
         is_kept = is_logged and publish.called_s <= life.left_s < end_s < lost_s + MOVE_S
