@@ -6,7 +6,9 @@ import trio
 from chronosdb.node.fired import backfill
 from chronosdb.node.fired.backfill import Backfill
 from chronosdb.node.fired.dead_letters import DeadLetters
+from chronosdb.node.partition.partition import Partition
 from chronosdb.raft import LATEST_LEVEL, OLDEST_LEVEL
+from chronosdb.wal import LogClosed, OutOfFiles
 from chronosdb.wire.errors import Overloaded
 from tests.node.fired.letters import ONCE, listed, publish, read
 from tests.support.feature_levels import install, mixed
@@ -58,6 +60,28 @@ async def test_a_job_learns_what_has_become_of_its_letter(node, db, monkeypatch,
     await upgrade(node)
     assert await statuses(db, names) == [status] * 7 + ["failed"]
     assert await listed(db) == [kept]
+
+
+@pytest.mark.parametrize("error", [LogClosed, OutOfFiles])
+async def test_a_log_that_cannot_be_read_for_now_only_delays_the_notes(
+    node, db, monkeypatch, error
+):
+    """A leader that steps down closes its log under the reads that are in progress."""
+    names = await dead(db, 1)
+    await db.dlq.purge("t", ids=names)
+    firings = Partition.firings
+
+    async def fail_once(*_arguments):
+        monkeypatch.setattr(Partition, "firings", firings)
+        raise error("the log cannot be read")
+
+    await node.stop()
+    monkeypatch.setattr(Partition, "firings", fail_once)
+    install(node, LATEST_LEVEL)
+    await node.start()
+    await trio.sleep(5)
+    assert Partition.firings is firings
+    assert await statuses(db, names) == ["purged"]
 
 
 async def test_a_letter_that_a_reset_has_skipped_changes_no_job(node, db):

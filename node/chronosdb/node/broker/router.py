@@ -20,8 +20,10 @@ from chronosdb.node.peers import former_messages
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.concurrency.fair_slots import FairSlots
+from chronosdb.node.runtime.errors import from_log_error
 from chronosdb.node.runtime.scheduling.forwarding_hold import ForwardingHold
 from chronosdb.raft import OLDEST_LEVEL, TopicInfo
+from chronosdb.wal import LogClosed
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded, Timeout
@@ -174,7 +176,10 @@ class Router:
         )
         if partition is None:
             return await self.forward(request, traffic or route.traffic)
-        return cast("R", await route.handler(partition, request))
+        try:
+            return cast("R", await route.handler(partition, request))
+        except LogClosed as error:  # The leader has stepped down. A peer would answer the same.
+            raise from_log_error(error) from None
 
     async def forward[R: m.Message](self, request: Routable[R], traffic: Traffic) -> R:
         """Send a request to the other node that leads its partition. Raises ChronosError."""

@@ -5,16 +5,18 @@ from itertools import chain, islice
 
 import trio
 
+from chronosdb.wal import WalError
 from chronosdb.wire.errors import ChronosError
 
 
 async def run_each[T](items: Iterable[T], run: Callable[[T], Awaitable[None]], limit: int) -> None:
     """Call `run` on each item, with at most `limit` calls in progress.
 
-    After a ChronosError, the calls in progress finish, no more start, and the first error is raised.
+    After a ChronosError or a WalError, the calls in progress finish, no more start, and the first error
+    is raised. In an exception group, it would pass the callers' handlers and stop the node.
     """
     waiting = iter(items)
-    errors: list[ChronosError] = []
+    errors: list[ChronosError | WalError] = []
 
     async def work(first: T) -> None:
         for item in chain((first,), waiting):
@@ -22,7 +24,7 @@ async def run_each[T](items: Iterable[T], run: Callable[[T], Awaitable[None]], l
                 return
             try:
                 await run(item)
-            except ChronosError as error:
+            except (ChronosError, WalError) as error:
                 errors.append(error)
             await trio.lowlevel.checkpoint()
 
