@@ -565,6 +565,30 @@ async def test_state_that_is_kept_by_the_task_goes_with_each_call(scene, how, ca
     assert not sessions
 
 
+@pytest.mark.parametrize("how", ENDINGS)
+@on_asyncio
+async def test_a_later_call_of_a_slot_is_cancelled_with_its_subtasks(scene, how):
+    """Its task has taken the cancel scopes over from that of the call before."""
+    cancelled = asyncio.Queue()
+
+    async def wait(name):
+        try:
+            await scene.wait()
+        finally:
+            cancelled.put_nowait(name)
+
+    async def handle(event):
+        if event.attempt == 1:
+            raise ValueError
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(wait, "subtask")
+            await wait("call")
+
+    async with scene.handling(handle):
+        await scene.end(how)
+        assert {await cancelled.get(), await cancelled.get()} == {"call", "subtask"}
+
+
 @on_asyncio
 async def test_a_def_call_is_given_up_when_its_extra_time_ends(scene, monkeypatch, caplog):
     """That time is no multiple of the timeout, and the lease ends soon after it."""

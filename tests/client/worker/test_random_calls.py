@@ -81,7 +81,7 @@ def _round():
 async def _is_lost(program, rounds):
     """Tell whether a call would be acked although a part of it was interrupted."""
     call = Call()
-    scope = CallScope(anyio.CancelScope, asyncio.current_task())
+    scope = CallScope(asyncio.current_task())
 
     async def cancel():
         for _ in range(rounds):

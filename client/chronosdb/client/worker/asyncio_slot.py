@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import Context
-from functools import partial
 from typing import Any, override
 
 import anyio
@@ -25,9 +24,6 @@ class AsyncioSlot(Slot):
     outside the worker's cancel scopes, so the worker's cancellation reaches it only through the slot.
     """
 
-    #: The scope around the latest call, with its middleware.
-    _call: CallScope
-
     def __init__(
         self,
         handler: Handler,
@@ -37,13 +33,14 @@ class AsyncioSlot(Slot):
         scope_type: type[CallScope],
     ) -> None:
         super().__init__(handler, middleware, db, new_bridge)
-        # `anyio.CancelScope()` looks for this class each time, which takes as long as the rest.
-        self._new_scope = partial(scope_type, type(self._scope))
+        self._scope_type = scope_type
         #: The worker's task, which waits for that of each call.
         self._parent = _current_task()
         self._loop = self._parent.get_loop()
+        #: The scope around the calls, with their middleware.
+        self._call = call = scope_type(self._parent)
         layers = self.invoke
-        self.invoke = lambda event: self._call.run(layers(event))
+        self.invoke = lambda event: call.run(layers(event))
         #: The scopes around the handler itself, inside any async middleware.
         self._handler_scopes: set[CallScope] = set()
         #: Whether the latest call has ended, and `catch` has recorded how.
@@ -69,14 +66,17 @@ class AsyncioSlot(Slot):
         return is_ours and isinstance(error, asyncio.CancelledError)
 
     async def _enclose(self, call: Coroutine[Any, Any, None]) -> None:
-        self._call = scope = self._new_scope(_current_task())
+        scope = self._call
+        scope.enter(_current_task())
         try:
-            with scope.outer, scope.inner:
-                await call
+            await call
         except KeyboardInterrupt:
-            await asyncio.sleep(0)  # Leave the event loop from this task, not from the worker's.
+            # Leave the event loop from this task, not from the worker's.
+            with anyio.CancelScope(shield=True):
+                await asyncio.sleep(0)
             raise
         finally:
+            scope.leave()
             if not self._end.done():
                 self._end.set_result(None)
         self.ending = max(self.ending, scope.ending)
@@ -129,7 +129,7 @@ class AsyncioSlot(Slot):
         if self.cause:
             return await self._refuse()
         task = _current_task()
-        scope = self._new_scope(task)
+        scope = self._scope_type(task)
         with scope.outer, scope.inner:
             self._handler_scopes.add(scope)
             try:

@@ -14,7 +14,7 @@ from chronosdb.client.worker.slot import UNWIND_S
 
 
 class CallScope:
-    """Cancels a call on asyncio.
+    """Cancels a call on asyncio. It can enclose one call after another, until it is cancelled.
 
     anyio's cancellation is raised at every `await`, so code that was written for asyncio cannot
     clean up. `Task.cancel` is raised once, but breaks through anyio's shields. So this class nests
@@ -25,12 +25,13 @@ class CallScope:
     2. The inner one then becomes a shield, which keeps the outer one's cancellation away.
     3. `UNWIND_S` later, the inner one is cancelled, and every `await` raises.
 
-    `task` must enter `outer`, then `inner`, and make the call through `run`.
+    A task must be in `outer` and `inner`, as after `enter`, and make its call through `run`.
     """
 
-    def __init__(self, anyio_scope: type[anyio.CancelScope], task: asyncio.Task[Any]) -> None:
-        self.outer = anyio_scope()
-        self.inner = anyio_scope()
+    def __init__(self, task: asyncio.Task[Any]) -> None:
+        self.outer = anyio.CancelScope()
+        self.inner = anyio.CancelScope()
+        self._is_open = False
         #: Whether `cancel` or `insist_at` was called.
         self.cancel_called = False
         self._task = task
@@ -44,6 +45,31 @@ class CallScope:
         self._is_lingering = False
         #: How the call has ended if it returns now.
         self.ending = RETURNED
+
+    def enter(self, task: asyncio.Task[Any]) -> None:
+        """Put the running task, which is new, inside the scopes until it calls `leave`.
+
+        They stay open from one task to the next, because new ones cost as much as an empty call.
+        """
+        self._task = task
+        if self._is_open:
+            internals.move_scopes(self.outer, self.inner, task)
+        else:
+            self.outer.__enter__()
+            self.inner.__enter__()
+            self._is_open = True
+
+    def leave(self) -> None:
+        """Take the running task out of the scopes."""
+        if self.cancel_called:
+            self._close()
+        else:
+            internals.forget_task(self._task)
+
+    def _close(self) -> None:
+        self._is_open = False
+        self.inner.__exit__(None, None, None)
+        self.outer.__exit__(None, None, None)
 
     async def run(self, call: Awaitable[object]) -> object:
         """Await a call."""
@@ -132,6 +158,16 @@ class PlainScope(CallScope):
     It cancels every `await`, as anyio does. It cannot tell whether a cancelled call has done all of
     its work, so none counts as finished.
     """
+
+    @override
+    def enter(self, task: asyncio.Task[Any]) -> None:
+        self.outer = anyio.CancelScope()
+        self.inner = anyio.CancelScope()
+        super().enter(task)
+
+    @override
+    def leave(self) -> None:
+        self._close()
 
     @override
     async def run(self, call: Awaitable[object]) -> object:

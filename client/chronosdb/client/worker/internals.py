@@ -5,8 +5,9 @@ A version bound does not cover these names, and a tight one would collide with a
 
 import asyncio
 import inspect
+import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Final
 
 import anyio
@@ -15,6 +16,7 @@ from anyio.abc import AsyncResource
 from chronosdb.client.runtime.contexts import waiting_frames
 from chronosdb.client.runtime.log import worker_log
 
+_BACKEND: Final = "anyio._backends._asyncio"
 _RESOURCE_EXIT: Final = "AsyncResource.__aexit__"
 _RUN_PROCESS: Final = "run_process"
 #: By the name of each part: whether it has passed its trial in this process.
@@ -33,6 +35,19 @@ def open_scopes(outermost: anyio.CancelScope, task: object) -> list[anyio.Cancel
     for scope in scopes:
         scopes += (one for one in scope._child_scopes if one._host_task is task)  # noqa: SLF001
     return scopes
+
+
+def move_scopes(outer: Any, inner: Any, task: object) -> None:
+    """Give a new task two nested scopes that an ended task has left open."""
+    backend = sys.modules[_BACKEND]
+    outer._host_task = inner._host_task = task  # noqa: SLF001
+    inner._tasks = {task}  # noqa: SLF001
+    backend._task_states[task] = backend.TaskState(None, inner)  # noqa: SLF001 - as a task group does
+
+
+def forget_task(task: object) -> None:
+    """Let a task end inside its scopes, which would otherwise keep it in memory."""
+    del sys.modules[_BACKEND]._task_states[task]  # noqa: SLF001
 
 
 def ending_group(call: object) -> anyio.CancelScope | None:
@@ -88,6 +103,33 @@ async def _try_scopes() -> bool:
     return False
 
 
+async def _try_moving() -> bool:
+    """Move two scopes to another task, which the outer one must then cancel."""
+    outer = anyio.CancelScope()
+    inner = anyio.CancelScope()
+
+    async def first() -> None:
+        await asyncio.sleep(0)
+        outer.__enter__()
+        inner.__enter__()
+        forget_task(asyncio.current_task())
+
+    async def second() -> bool:
+        move_scopes(outer, inner, asyncio.current_task())
+        with anyio.CancelScope():
+            outer.cancel()
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
+                await asyncio.sleep(0)
+                return False
+        inner.__exit__(None, None, None)
+        outer.__exit__(None, None, None)
+        return True
+
+    await asyncio.create_task(first())
+    return await asyncio.create_task(second())
+
+
 async def _try_frames() -> bool:
     """Leave a task group inside every kind of wrapper that `waiting_frames` must see through."""
     found = []
@@ -126,6 +168,7 @@ async def _try_process() -> bool:
 _TRIALS: Final = {
     "asyncio's tasks": _try_waiter,
     "anyio's cancel scopes": _try_scopes,
+    "anyio's tasks": _try_moving,
     "anyio's task groups or Python's coroutines": _try_frames,
     "anyio's processes": _try_process,
 }
