@@ -58,6 +58,7 @@ anyio.run(run, passing)
         ("exc_val", "error_value", ""),
         ("_child_scopes", "_children", ""),
         ("_host_task", "_host", ""),
+        ("_task_states", "_states", ""),
         ("", "", "internals.waiter_of = lambda task: task._renamed"),
         ("", "", "contexts._WRAPPERS = contexts._WRAPPERS[:-1]"),
     ],
