@@ -153,14 +153,15 @@ async def test_only_a_reboot_ends_a_hold(clock, before, after, pending):
         assert await db.count_pending("t") == pending
 
 
-async def test_a_step_while_the_node_is_stopped_is_held(clock):
+async def test_a_step_while_a_standalone_node_is_stopped_counts_as_downtime(clock):
     async with alone(clock) as (node, db):
         await restart_in(node, "first")
         await publish(db, "later", after="1h")
         await node.stop()
         async with wrong(DAY_MS, node):
             await node.start()
-        assert await db.count_pending("t") == 1
+            await trio.sleep(1)
+        assert await db.count_pending("t") == 0
 
 
 async def test_a_restart_does_not_prolong_a_hold(clock):

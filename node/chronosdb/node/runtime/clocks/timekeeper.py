@@ -15,7 +15,8 @@ not yet lasted for `trust_after_ms` of uptime. Downtime counts as a move forward
 that is wrong at boot looks the same.
 
 Steady time also counts while the node is stopped. So a node that restarts without a reboot knows its
-earlier offsets, and holds a step forward as if it had kept running.
+earlier offsets, and holds a step forward as if it had kept running. A standalone node only continues
+a hold: a step while it was stopped counts as downtime.
 """
 
 from collections.abc import Collection
@@ -273,6 +274,8 @@ class Timekeeper:
         if offset_ms is None or offset_ms - earlier.offset_ms <= skew_ms:
             return
         if not self.options.hold_ms or self._is_agreed(offset_ms, self._time_votes):
+            return
+        if is_alone and earlier.system_offset_ms - earlier.offset_ms <= skew_ms:
             return
         self._move_to(earlier.offset_ms)
         self._is_confirmed = True
