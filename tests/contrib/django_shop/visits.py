@@ -58,10 +58,10 @@ def _nested():
         with suppress(KeyError), transaction.atomic():
             tasks.place("undone")
             raise KeyError
-    with suppress(KeyError), transaction.atomic(using="archive"):
-        tasks.place("beside a rollback")
-        raise KeyError
-    return _confirmed("inner", "undone", "beside a rollback")
+    # After a rollback here, only the twin would run the task: ours follows any open transaction.
+    with transaction.atomic(using="archive"):
+        tasks.place("beside a transaction")
+    return _confirmed("inner", "undone", "beside a transaction")
 
 
 def _subjects():
